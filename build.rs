@@ -1,7 +1,7 @@
 //! Prepares the pages of the manual for `src/manual.rs`.
 //!
-//! A page links to other files by relative paths, which lead nowhere in rustdoc. So each link to a page becomes a link to that page's
-//! module, each picture is embedded, and each other link becomes text.
+//! A page links to other files by relative paths, which lead nowhere in rustdoc. So each link to a page becomes a link
+//! to that page's module, each picture is embedded, and each other link becomes text.
 
 use std::path::{Component, Path, PathBuf};
 use std::{env, fs, io};

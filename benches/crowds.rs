@@ -1,6 +1,7 @@
 //! Measures what crowds of tasks and unused rows cost a client: `cargo bench --features full --bench crowds`.
 //!
-//! Name some of `labels`, `queue` and `list` after `--` to run only those. The benchmark starts its own servers, and needs Linux.
+//! Name some of `labels`, `queue` and `list` after `--` to run only those. The benchmark starts its own servers, and
+//! needs Linux.
 #![allow(clippy::unwrap_used)]
 
 use dlock_fixtures::{MariaDbServer, PostgresServer};

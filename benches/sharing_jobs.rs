@@ -1,4 +1,5 @@
-//! Measures how four replicas share 1,000 jobs that are due together: `cargo bench --bench sharing_jobs --features redis`.
+//! Measures how four replicas share 1,000 jobs that are due together: `cargo bench --bench sharing_jobs --features
+//! redis`.
 //!
 //! The clock of the first replica is 20 ms ahead. It needs `redis-server` and libfaketime.
 #![allow(clippy::unwrap_used)]

@@ -1,5 +1,5 @@
-//! This program works with every store. `DLOCK_URL` selects the store: `DLOCK_URL=redis://127.0.0.1:6379 cargo run --example
-//! config_swap --features redis`
+//! This program works with every store. `DLOCK_URL` selects the store: `DLOCK_URL=redis://127.0.0.1:6379 cargo run
+//! --example config_swap --features redis`
 
 use dlocks::Config;
 use std::time::Duration;

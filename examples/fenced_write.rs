@@ -5,8 +5,8 @@ use dlocks::{Clock, FencingToken, Locks, memory::Memory};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// A bank account that remembers the largest fencing token that it has seen. `docs/guides/protect-data.md` shows how a database can do the
-/// same.
+/// A bank account that remembers the largest fencing token that it has seen. `docs/guides/protect-data.md` shows how a
+/// database can do the same.
 #[derive(Default)]
 struct Account {
     gate: Gate,
@@ -14,7 +14,8 @@ struct Account {
 }
 
 impl Account {
-    /// Reads the balance. The account records the token on reads too, so that it can refuse late writes from earlier holders.
+    /// Reads the balance. The account records the token on reads too, so that it can refuse late writes from earlier
+    /// holders.
     fn read(&self, token: FencingToken) -> Result<i64, StaleToken> {
         let balance = self.balance.lock().unwrap_or_else(PoisonError::into_inner);
         self.gate.admit(token)?; // `balance` stays locked between this check and the read
@@ -44,8 +45,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let second = locks.lock("account/7").acquire().await?;
     let seen_by_second = account.read(second.token())?;
 
-    // The first holder resumes without noticing the pause, and writes. The bank account refuses this write, because it has
-    // already seen the second holder's larger token.
+    // The first holder resumes without noticing the pause, and writes. The bank account refuses this write, because it
+    // has already seen the second holder's larger token.
     let refused = account.write(seen_by_first + 10, first.token()).expect_err("the token is stale");
     println!("the late write was refused: {refused}");
     println!("is_valid() is {}, lost_cause() is {:?}", first.is_valid(), first.lost_cause());

@@ -1,7 +1,8 @@
 //! The replicas that are alive share 32 shards evenly: `cargo run --example shards`
 //!
-//! Each replica holds the shared lock `members`, and computes the same plan from its holders. The plan only says for which shards a
-//! replica campaigns. Each shard's election prevents a second owner, also while two replicas have different plans.
+//! Each replica holds the shared lock `members`, and computes the same plan from its holders. The plan only says for
+//! which shards a replica campaigns. Each shard's election prevents a second owner, also while two replicas have
+//! different plans.
 
 use dlocks::{Held, HolderId, Locks, memory::Memory};
 use std::collections::{BTreeMap, HashMap};
@@ -10,7 +11,8 @@ use std::time::Duration;
 pub(crate) const SHARDS: usize = 32;
 const POLL: Duration = Duration::from_secs(1);
 
-/// Runs `work` for each of this replica's shards, and drops it when the shard moves. To leave, drop this future, and close the client.
+/// Runs `work` for each of this replica's shards, and drops it when the shard moves. To leave, drop this future, and
+/// close the client.
 pub(crate) async fn own_shards<F, Fut>(locks: Locks, replica: String, work: F) -> dlocks::Result<()>
 where
     F: Fn(usize, Held) -> Fut + Clone + Send + 'static,
@@ -45,7 +47,8 @@ where
     }
 }
 
-/// Rendezvous hashing with a cap: each shard goes to the member with the highest score that has room, so few shards move at a change.
+/// Rendezvous hashing with a cap: each shard goes to the member with the highest score that has room, so few shards
+/// move at a change.
 fn share_of(me: &HolderId, members: &[HolderId]) -> Vec<usize> {
     let fewest = SHARDS / members.len().max(1);
     let mut shares: BTreeMap<&str, Vec<usize>> = members.iter().map(|member| (member.as_str(), Vec::new())).collect();
@@ -66,7 +69,8 @@ fn score(member: &str, shard: usize) -> u64 {
     format!("{shard}/{member}").bytes().fold(0xcbf2_9ce4_8422_2325, step)
 }
 
-/// Stands for the work on one shard. It must not return while all is well, because the replica would leave that election.
+/// Stands for the work on one shard. It must not return while all is well, because the replica would leave that
+/// election.
 async fn consume(_shard: usize, _held: Held) -> std::io::Result<()> {
     std::future::pending().await
 }

@@ -1,6 +1,6 @@
-//! dlock lets programs on several machines take turns, run a scheduled job once, or elect a leader. The same code runs on Redis, etcd,
-//! ZooKeeper, DynamoDB, PostgreSQL and [other stores](#stores). A URL selects the store, or a [`Config`] in your
-//! service's configuration file.
+//! dlock lets programs on several machines take turns, run a scheduled job once, or elect a leader. The same code runs
+//! on Redis, etcd, ZooKeeper, DynamoDB, PostgreSQL and [other stores](#stores). A URL selects the store, or a
+//! [`Config`] in your service's configuration file.
 //!
 //! ```
 //! type Error = Box<dyn std::error::Error + Send + Sync>;
@@ -22,8 +22,9 @@
 //! }
 //! ```
 //!
-//! A lock is a *lease*: if its holder crashes, the store grants it to the next caller. If a running holder loses its lock, `run_fallible` stops
-//! the work and returns an error. The [concepts](manual::concepts) explain this with drawings, and the [`manual`] has a guide for each task.
+//! A lock is a *lease*: if its holder crashes, the store grants it to the next caller. If a running holder loses its
+//! lock, `run_fallible` stops the work and returns an error. The [concepts](manual::concepts) explain this with
+//! drawings, and the [`manual`] has a guide for each task.
 //!
 //! # What to use
 //!
@@ -45,8 +46,8 @@
 //!
 //! # In a service
 //!
-//! Call [`connect`] once, and give each task a clone of the client. Close the client only after your service has finished its requests,
-//! because [`close`](Locks::close) also releases the locks that are still in use.
+//! Call [`connect`] once, and give each task a clone of the client. Close the client only after your service has
+//! finished its requests, because [`close`](Locks::close) also releases the locks that are still in use.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
@@ -59,13 +60,13 @@
 //! # async fn serve(_: dlocks::Locks) {}
 //! ```
 //!
-//! A cancelled request releases its lock, but the tasks that it has spawned keep running. Give each of these tasks a [`Held`], and stop the
-//! task when the lock is [`lost`](Held::lost).
+//! A cancelled request releases its lock, but the tasks that it has spawned keep running. Give each of these tasks a
+//! [`Held`], and stop the task when the lock is [`lost`](Held::lost).
 //!
 //! # Stores
 //!
-//! Each store except `memory:` needs a cargo feature. The feature adds a module, whose page says how to log in and what the store's
-//! failures do. The manual lists the [parameters of the URLs](manual::urls), and says
+//! Each store except `memory:` needs a cargo feature. The feature adds a module, whose page says how to log in and what
+//! the store's failures do. The manual lists the [parameters of the URLs](manual::urls), and says
 //! [what changes with the store](manual::stores#what-changes-with-the-store).
 //!
 //! | store | URL | feature | module |
@@ -88,9 +89,9 @@
 //! | NATS JetStream | `nats://`, `tls://` | `nats` | `nats` |
 //! | Kubernetes | `kube://` | `kube` | `kube` |
 //!
-//! The features `aws-credentials`, `google-credentials` and `azure-credentials` add the logins of each cloud's own tools, such as SSO. The
-//! feature `full` enables these and all stores except `mongo`. `etcd` and `full` need `protoc`. The stores use ring for TLS, unless you
-//! choose [another crypto provider](manual::stores#crypto-providers).
+//! The features `aws-credentials`, `google-credentials` and `azure-credentials` add the logins of each cloud's own
+//! tools, such as SSO. The feature `full` enables these and all stores except `mongo`. `etcd` and `full` need `protoc`.
+//! The stores use ring for TLS, unless you choose [another crypto provider](manual::stores#crypto-providers).
 //!
 //! [`registry`] lists the stores that can use your own pool, client or credentials. To add a store, implement
 //! [`backend::LockBackend`] and [`backend::Lease`], and prove it with the conformance suite, `dlock-conformance`.
@@ -98,7 +99,8 @@
 pub mod blocking;
 pub mod manual;
 
-// The front page shows only what applications use. All other names of `dlock-core` work too, and `backend` documents them.
+// The front page shows only what applications use. All other names of `dlock-core` work too, and `backend` documents
+// them.
 #[doc(hidden)]
 pub use dlock_core::*;
 #[doc(inline)]
@@ -111,7 +113,8 @@ pub use dlock_core::{
     memory,
 };
 
-/// Fencing tokens. A [`Gate`](fence::Gate) rejects stale tokens in this process, and a [`SqlFence`](fence::SqlFence) in a database.
+/// Fencing tokens. A [`Gate`](fence::Gate) rejects stale tokens in this process, and a [`SqlFence`](fence::SqlFence) in
+/// a database.
 pub mod fence {
     pub use dlock_core::fence::*;
     pub use dlock_sql_fence::{Admission, SqlFence};
@@ -154,8 +157,9 @@ pub use dlock_zk as zk;
 /// # }
 /// ```
 ///
-/// Every store accepts the parameters `ttl`, `op_timeout`, `in_flight`, `outage`, `local_window`, `prefix` and `label`, which [`LocksBuilder`]
-/// explains. The [manual](manual::urls) lists all parameters of all stores, such as `lazy` and `own_thread`.
+/// Every store accepts the parameters `ttl`, `op_timeout`, `in_flight`, `outage`, `local_window`, `prefix` and `label`,
+/// which [`LocksBuilder`] explains. The [manual](manual::urls) lists all parameters of all stores, such as `lazy` and
+/// `own_thread`.
 ///
 /// # Cancel safety
 /// Cancel-safe, because the client holds no lock yet.

@@ -6,8 +6,8 @@
 //! | reference | [stores], [URLs](urls), [command], [crontabs](crontab), [Python](python), [jobs], [fencing], [moves], [metrics], [costs], [errors], [outages], [troubleshooting] |
 //! | promises | [safety], [compatibility], [performance] |
 //!
-//! These modules exist only in the documentation. A path in parentheses names a file in dlock's repository. The README of a store is also
-//! the front page of that store's crate.
+//! These modules exist only in the documentation. A path in parentheses names a file in dlock's repository. The README
+//! of a store is also the front page of that store's crate.
 
 // `testing/manual` runs the examples, because they need more dependencies than this crate has.
 #![cfg(all(doc, not(doctest)))]

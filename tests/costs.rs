@@ -1,4 +1,5 @@
-//! Counts the requests that holders and waiters send to Firestore and Cosmos DB. The results are used in docs/reference/costs.md.
+//! Counts the requests that holders and waiters send to Firestore and Cosmos DB. The results are used in
+//! docs/reference/costs.md.
 #![allow(clippy::unwrap_used)]
 
 use dlock_fixtures::{CosmosServer, FirestoreServer, HttpProxy};
@@ -28,10 +29,11 @@ async fn check_costs(name: &str, port: u16, url: impl Fn(&str) -> String) {
     let of_holder = counted(&holding);
     let of_waiter = counted(&waiting);
     println!("{name}, in 22 s: the holder needs {of_holder:?} reads and writes, a waiter {of_waiter:?}");
-    // The holder renews its lease twice. The waiter changes the record before each renewal, so the holder's first write is rejected.
+    // The holder renews its lease twice. The waiter changes the record before each renewal, so the holder's first write
+    // is rejected.
     assert_eq!(of_holder, (2, 4));
-    // The waiter repeats its request four times. If the holder has just renewed its lease, the waiter's first write is rejected.
-    // The waiter polls faster at the start of its wait, which adds up to 16 reads.
+    // The waiter repeats its request four times. If the holder has just renewed its lease, the waiter's first write is
+    // rejected. The waiter polls faster at the start of its wait, which adds up to 16 reads.
     assert!((25..=44 + 16).contains(&of_waiter.0) && (4..=6).contains(&of_waiter.1), "{of_waiter:?}");
     guard.release().await.unwrap();
     let guard = waiter.await.unwrap().unwrap();

@@ -1,4 +1,5 @@
-//! Checks the form of the documents. `cargo xtask pages` checks their links, and `testing/manual` runs their programs and commands.
+//! Checks the form of the documents. `cargo xtask pages` checks their links, and `testing/manual` runs their programs
+//! and commands.
 
 use std::fs::{read_dir, read_to_string};
 use std::path::{Path, PathBuf};

@@ -1,6 +1,8 @@
-//! Pins what each backend sends to its store: the name of a lock, the stored values, the notifications, and the token factor.
+//! Pins what each backend sends to its store: the name of a lock, the stored values, the notifications, and the token
+//! factor.
 //!
-//! Released clients rely on all of this (docs/COMPATIBILITY.md). If a test fails, change the backend back; only add patterns.
+//! Released clients rely on all of this (docs/COMPATIBILITY.md). If a test fails, change the backend back; only add
+//! patterns.
 #![cfg(unix)]
 #![allow(clippy::unwrap_used)]
 

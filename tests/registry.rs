@@ -43,7 +43,8 @@ async fn url_of_a_disabled_store_names_the_missing_feature() {
 fn url_of_each_store_shows_everything_but_its_secrets() {
     let registry = dlocks::registry();
     for text in [
-        "redis+sentinel://:hunter2@a:26379,b?service=mymaster&sentinel_username=watch&sentinel_password=hunter2&wait_replicas=10",
+        "redis+sentinel://:hunter2@a:26379,b?service=mymaster&sentinel_username=watch&sentinel_password=hunter2&\
+         wait_replicas=10",
         "sentinel://a/0?master_name=mymaster&sentinelPassword=hunter2&sentinel_password_file=/run/password",
         "jdbc:postgresql://db/shop?user=app&password=hunter2&ssl=true&currentSchema=app&connectTimeout=10",
         "postgresql+psycopg://app@db/shop?sslmode=require&options=-c%20search_path=app&sslpassword=hunter2",

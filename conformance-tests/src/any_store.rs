@@ -57,7 +57,8 @@ impl AnyVersion {
         Self(Arc::new(version))
     }
 
-    /// Returns other versions that a loose comparison takes for this one. There are none unless the version is an integer or plain text.
+    /// Returns other versions that a loose comparison takes for this one. There are none unless the version is an
+    /// integer or plain text.
     pub(crate) fn similar(&self) -> Vec<Self> {
         let numbers = |number: i128| {
             let others = [number / 10, number % 10, number % 100, number * 10, number + 1, number - 1, number + 256];

@@ -25,8 +25,8 @@ pub(crate) async fn connect_through_proxy(
     Ok(RecordBackend::with_store(BehindProxy { store, proxy: proxy.clone(), op_timeout }))
 }
 
-/// A record store behind an in-process proxy, which treats each call as one request. The proxy applies the time limits and makes the
-/// errors, so the store itself always has a healthy connection.
+/// A record store behind an in-process proxy, which treats each call as one request. The proxy applies the time limits
+/// and makes the errors, so the store itself always has a healthy connection.
 #[derive(Clone, Debug)]
 struct BehindProxy {
     store: AnyRecordStore,
@@ -41,7 +41,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const SERVER_LIMIT: Duration = Duration::from_secs(10);
 
 impl BehindProxy {
-    /// Makes a call as a request that contains `keys`. The call runs to completion even if the client gives up, as on a real server.
+    /// Makes a call as a request that contains `keys`. The call runs to completion even if the client gives up, as on a
+    /// real server.
     async fn send<T: Send + 'static>(
         &self,
         keys: &str,

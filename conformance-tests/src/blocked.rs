@@ -4,7 +4,8 @@ use rustix::time::{ClockId, clock_gettime};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// A single sleep counts for at most this long. On a busy machine, a correct task sometimes waits long for the owner of a mutex.
+/// A single sleep counts for at most this long. On a busy machine, a correct task sometimes waits long for the owner of
+/// a mutex.
 const LONGEST_SLEEP: Duration = Duration::from_millis(25);
 
 /// A thread's times so far.
@@ -49,8 +50,9 @@ impl Meter {
     }
 }
 
-/// Runs `work` on a runtime with only this thread. Returns the share of the time in which a task slept or waited in a system call, from the
-/// moment when `work` calls its argument. Waiting for a CPU does not count as time. `None` if the kernel has no scheduler statistics.
+/// Runs `work` on a runtime with only this thread. Returns the share of the time in which a task slept or waited in a
+/// system call, from the moment when `work` calls its argument. Waiting for a CPU does not count as time. `None` if the
+/// kernel has no scheduler statistics.
 pub(crate) fn blocked_share(work: impl AsyncFnOnce(&dyn Fn())) -> Option<f64> {
     Times::now()?;
     let meter = Arc::new(Mutex::new(Meter::default()));

@@ -62,11 +62,13 @@ pub(crate) enum Requirement {
     LeasesSurviveRestart,
     TokensSurviveRestart,
     TokensSurviveLoss,
-    /// The case waits for several expiries. Quick mode skips it if the store's shortest lease lasts longer than [`QUICK_EXPIRY`].
+    /// The case waits for several expiries. Quick mode skips it if the store's shortest lease lasts longer than
+    /// [`QUICK_EXPIRY`].
     QuickExpiry,
     /// The suite can make a client crash.
     Crash,
-    /// The backend may be a `RecordBackend`. Only a connected client shows whether it is: see [`stop_unless_it_has_records`].
+    /// The backend may be a `RecordBackend`. Only a connected client shows whether it is: see
+    /// [`stop_unless_it_has_records`].
     Records,
     /// The harness supports this [`Fault`].
     Can(Fault),
@@ -100,7 +102,8 @@ impl Requirement {
             // `start` decides whether the harness lacks this fault, or can't have it.
             Requirement::Can(Fault::RecordStore) => (!has_session || faults.contains(&Fault::RecordStore), NO_RECORDS),
             Requirement::Can(Fault::LateRequests) if !Fault::LateRequests.is_offered_by(faults) => {
-                let advice = "add Fault::Proxy to the harness; without a server, add Fault::LateRequests if a request can outlast its caller";
+                let advice = "add Fault::Proxy to the harness; without a server, add Fault::LateRequests if a request \
+                              can outlast its caller";
                 return Some((Gap::NotChecked, advice.to_owned()));
             }
             Requirement::Can(fault) => {
@@ -114,7 +117,8 @@ impl Requirement {
 
 /// Ends the case as not applicable, unless the backend is a `RecordBackend` or wraps one.
 pub(crate) async fn stop_unless_it_has_records(context: &CaseContext) {
-    // `LockBackend` hides the type, and a backend from scratch can have the same capabilities. Only `Debug` shows the difference.
+    // `LockBackend` hides the type, and a backend from scratch can have the same capabilities. Only `Debug` shows the
+    // difference.
     if !context.can(Fault::RecordStore) && !format!("{:?}", context.client().await).contains("RecordBackend") {
         does_not_apply(NO_RECORDS);
     }
@@ -180,7 +184,8 @@ impl Case {
         self.row().map_or("", |[calls, ..]| calls)
     }
 
-    /// Returns the cells of the case in `cases.md`. A table without a column for the calls names them in a line above it.
+    /// Returns the cells of the case in `cases.md`. A table without a column for the calls names them in a line above
+    /// it.
     fn row(&self) -> Option<[&'static str; 3]> {
         let mut of_table = "";
         include_str!("cases.md").lines().find_map(|line| {

@@ -21,7 +21,8 @@ use tokio::task::JoinError;
 
 /// A delay that users don't notice. The suite adds it to each time limit that the backend declares.
 pub(crate) const NOTICED: Duration = Duration::from_millis(250);
-/// The time limit of a call that has to time out. A healthy call may exceed it too, so a case must [`retry`] such a call.
+/// The time limit of a call that has to time out. A healthy call may exceed it too, so a case must [`retry`] such a
+/// call.
 pub(crate) const OP_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) type Client = Arc<dyn LockBackend>;
@@ -32,7 +33,8 @@ pub(crate) struct CaseContext {
     pub(crate) harness: Arc<dyn Harness>,
     pub(crate) capabilities: Capabilities,
     prefix: Arc<str>,
-    /// Whether a proxy that does not know the protocol finds the keys in the requests. All cases of a run share the answer.
+    /// Whether a proxy that does not know the protocol finds the keys in the requests. All cases of a run share the
+    /// answer.
     shows_keys: Arc<OnceCell<bool>>,
 }
 
@@ -118,18 +120,21 @@ impl CaseContext {
         self.client_with_timeout(proxy, OP_TIMEOUT).await
     }
 
-    /// Connects a client with a short time limit. The limit also applies to connecting, so that is repeated like its other calls.
+    /// Connects a client with a short time limit. The limit also applies to connecting, so that is repeated like its
+    /// other calls.
     pub(crate) async fn client_with_timeout(&self, proxy: &Proxy, op_timeout: Duration) -> Client {
         retry("Harness::proxied_client", async || self.harness.proxied_client(proxy, op_timeout).await).await
     }
 
-    /// A [`Locks`] client behind the proxy, whose calls end after [`OP_TIMEOUT`]. Its locks don't expire during a test case.
+    /// A [`Locks`] client behind the proxy, whose calls end after [`OP_TIMEOUT`]. Its locks don't expire during a test
+    /// case.
     pub(crate) async fn locks_through(&self, proxy: &Proxy) -> Locks {
         let builder = self.builder(self.impatient_client(proxy).await).op_timeout(OP_TIMEOUT);
         builder.label("behind a faulty proxy").build().expect("a client")
     }
 
-    /// Like [`locks_through`](Self::locks_through), with a time limit of [`STEADY`]. Use it for calls that need many requests.
+    /// Like [`locks_through`](Self::locks_through), with a time limit of [`STEADY`]. Use it for calls that need many
+    /// requests.
     pub(crate) async fn steady_locks_through(&self, proxy: &Proxy) -> Locks {
         self.builder(self.client_with_timeout(proxy, STEADY).await).op_timeout(STEADY).build().expect("a client")
     }
@@ -184,8 +189,8 @@ impl CaseContext {
         Request::new(self.key(key)).with_label("suite").with_ttl(ttl).with_op_timeout(PATIENCE)
     }
 
-    /// Acquires and releases an unrelated lock. For its first lock, a client may send extra requests, for example to load a
-    /// script.
+    /// Acquires and releases an unrelated lock. For its first lock, a client may send extra requests, for example to
+    /// load a script.
     pub(crate) async fn warm_up(&self, client: &Client) {
         let lease = acquire_again(client, &self.request("once")).await;
         retry("release", async || lease.release(now() + PATIENCE).await).await;
@@ -207,8 +212,8 @@ impl CaseContext {
         fault.is_offered_by(self.harness.faults())
     }
 
-    /// Waits until this many waiters are in the queue. If the store can't list its waiters, this method waits for a fixed time
-    /// instead.
+    /// Waits until this many waiters are in the queue. If the store can't list its waiters, this method waits for a
+    /// fixed time instead.
     pub(crate) async fn queued(&self, client: &Client, key: &str, count: usize) {
         if !self.capabilities.shows.waiters {
             return sleep(self.hand_over_limit()).await;
@@ -234,8 +239,8 @@ pub(crate) async fn answered<T, F: Future<Output = Result<T>>>(name: &str, call:
     answer.unwrap_or_else(|_| Failure::Hangs(format!("{name} did not return within {limit:.0?}")).raise())
 }
 
-/// How long a request is repeated if it fails as `Unavailable`. Only a short time limit or a short TTL, which limits a session's
-/// keep-alives, allows such a failure.
+/// How long a request is repeated if it fails as `Unavailable`. Only a short time limit or a short TTL, which limits a
+/// session's keep-alives, allows such a failure.
 pub(crate) fn repeat_time(request: &Request) -> Duration {
     if request.op_timeout().min(request.ttl().get()) < PATIENCE { PATIENCE } else { Duration::ZERO }
 }

@@ -1,10 +1,11 @@
 //! The time limits of the cases.
 //!
-//! A case fails in one of two ways. A panic means a wrong result, and is final. [`late`] means that a time limit has run out, which a
-//! starved machine may have caused. All waits and all calls that must succeed go through this module, so no case has to tell the two apart.
+//! A case fails in one of two ways. A panic means a wrong result, and is final. [`late`] means that a time limit has
+//! run out, which a starved machine may have caused. All waits and all calls that must succeed go through this module,
+//! so no case has to tell the two apart.
 //!
-//! Most waits are not about time: [`within`], [`eventually`] and [`retry`] only tell an event from one that does not happen. A promise
-//! about time is checked by [`in_time`] or [`check_time`].
+//! Most waits are not about time: [`within`], [`eventually`] and [`retry`] only tell an event from one that does not
+//! happen. A promise about time is checked by [`in_time`] or [`check_time`].
 
 use crate::context::{now, sleep};
 use crate::failure::Failure;
@@ -15,8 +16,8 @@ use std::time::Duration;
 
 /// The limit of each request and each wait that is not about time.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
-/// How much later than promised an event may happen, because the machine or the store may stall. A case must be built so that a mistake
-/// costs more: a waiter that misses its notification is five seconds late (rule E5).
+/// How much later than promised an event may happen, because the machine or the store may stall. A case must be built
+/// so that a mistake costs more: a waiter that misses its notification is five seconds late (rule E5).
 pub(crate) const STALL: Duration = Duration::from_secs(2);
 /// The shortest TTL or time limit that must not run out by accident.
 pub(crate) const STEADY: Duration = Duration::from_secs(3);
@@ -28,7 +29,8 @@ pub(crate) fn late(message: String) -> ! {
     Failure::Late(message).raise()
 }
 
-/// Returns the output of a future, or fails the test case after `limit`. `what` names the future in the failure message.
+/// Returns the output of a future, or fails the test case after `limit`. `what` names the future in the failure
+/// message.
 pub(crate) async fn within<T>(limit: Duration, what: &str, future: impl Future<Output = T>) -> T {
     let output = tokio::time::timeout(limit, future).await;
     output.unwrap_or_else(|_| late(format!("did not happen within {limit:?}: {what}")))
@@ -50,7 +52,8 @@ pub(crate) fn check_time(took: Duration, promised: Duration, what: &str) {
     }
 }
 
-/// Checks a result that relies on a queue entry or a lease which may expire from `end` on. Never use it for two valid leases.
+/// Checks a result that relies on a queue entry or a lease which may expire from `end` on. Never use it for two valid
+/// leases.
 #[track_caller]
 pub(crate) fn check_until(end: Moment, is_right: bool, mistake: &str) {
     if !is_right && now() >= end {
@@ -75,7 +78,8 @@ pub(crate) async fn eventually(limit: Duration, what: &str, mut done: impl Async
     }
 }
 
-/// Repeats a call while it fails as `Unavailable`, as dlock-core does. Use it after a fault, and for calls with a short time limit.
+/// Repeats a call while it fails as `Unavailable`, as dlock-core does. Use it after a fault, and for calls with a short
+/// time limit.
 pub(crate) async fn retry<T>(what: &str, mut call: impl AsyncFnMut() -> Result<T>) -> T {
     let end = now() + PATIENCE;
     loop {
@@ -120,7 +124,8 @@ fn is_timeout(error: &Error) -> bool {
         || error.lost_cause() == Some(LostCause::Expired)
 }
 
-/// Checks that a wait for a held lock has ended with `TimedOut`. A short wait is `Unavailable` if the store's answer takes even longer.
+/// Checks that a wait for a held lock has ended with `TimedOut`. A short wait is `Unavailable` if the store's answer
+/// takes even longer.
 pub(crate) fn expect_timed_out(error: &Error) {
     if error.kind() != ErrorKind::TimedOut {
         failed("a wait that must end with TimedOut", error);

@@ -4,7 +4,8 @@ use crate::step::Step;
 use std::any::Any;
 use std::fmt;
 
-/// Begins the text of a case whose time limit has run out. The closed enum [`Outcome`](crate::Outcome) has no other place for that.
+/// Begins the text of a case whose time limit has run out. The closed enum [`Outcome`](crate::Outcome) has no other
+/// place for that.
 pub(crate) const DELAY: &str = "[delay] ";
 
 #[derive(Clone, Debug)]

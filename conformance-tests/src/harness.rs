@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The advice for a store on a server whose harness has no proxy.
-pub(crate) const ADD_A_PROXY: &str = "the faults did not reach the store's connection; add Fault::Proxy, return Proxy::any_protocol \
-                                      from Harness::proxy, and implement Harness::proxied_client";
+pub(crate) const ADD_A_PROXY: &str = "the faults did not reach the store's connection; add Fault::Proxy, return \
+                                      Proxy::any_protocol from Harness::proxy, and implement Harness::proxied_client";
 
 /// The default of [`Harness::refusals`]. Every message contains this text.
 pub(crate) const UNNAMED_REFUSAL: &str = "";
@@ -25,8 +25,8 @@ pub enum Fault {
     Restart,
     /// The harness implements [`Harness::lose_data`].
     LoseData,
-    /// The harness implements [`Harness::purge`]. This does not test the trait [`Purge`](dlock_core::record::Purge), which needs
-    /// [`Harness::purging_store`].
+    /// The harness implements [`Harness::purge`]. This does not test the trait [`Purge`](dlock_core::record::Purge),
+    /// which needs [`Harness::purging_store`].
     Purge,
     /// The harness implements [`Harness::put_garbage`] and [`Harness::raw`].
     Garbage,
@@ -39,7 +39,8 @@ pub enum Fault {
     /// The harness implements [`Harness::end_session`].
     EndSession,
     /// After [`Harness::crash`], the store ends the client's session within
-    /// [`Capabilities::expires_within`](dlock_core::Capabilities::expires_within). Only backends with sessions need this.
+    /// [`Capabilities::expires_within`](dlock_core::Capabilities::expires_within). Only backends with sessions need
+    /// this.
     Death,
     /// The harness implements [`Harness::proxy`] and [`Harness::proxied_client`].
     Proxy,
@@ -50,11 +51,12 @@ pub enum Fault {
     Password,
     /// The harness implements [`Harness::client_by_tls`].
     Tls,
-    /// The harness implements [`Harness::record_store`]. Without [`Fault::Proxy`], the suite injects faults between dlock and the
-    /// store. They never reach a connection, so for a store on a server, such cases can fail but don't pass.
+    /// The harness implements [`Harness::record_store`]. Without [`Fault::Proxy`], the suite injects faults between
+    /// dlock and the store. They never reach a connection, so for a store on a server, such cases can fail but
+    /// don't pass.
     RecordStore,
-    /// The store may carry out a request after the client has given up. [`Fault::Proxy`] implies this feature, so a harness need not
-    /// list both.
+    /// The store may carry out a request after the client has given up. [`Fault::Proxy`] implies this feature, so a
+    /// harness need not list both.
     LateRequests,
 }
 
@@ -87,13 +89,14 @@ pub trait Harness: Debug + Send + Sync + 'static {
         &[]
     }
 
-    /// Returns the text with which every key of the suite begins. Use it if the client may only use some keys of the store.
+    /// Returns the text with which every key of the suite begins. Use it if the client may only use some keys of the
+    /// store.
     fn key_prefix(&self) -> String {
         String::new()
     }
 
-    /// Returns how many cases may run at the same time, from 1 to 16. The default is 16. Return less if the server and the driver would
-    /// otherwise use up the machine's CPUs. The argument `--test-threads` overrides this number.
+    /// Returns how many cases may run at the same time, from 1 to 16. The default is 16. Return less if the server and
+    /// the driver would otherwise use up the machine's CPUs. The argument `--test-threads` overrides this number.
     fn cases_at_once(&self) -> usize {
         crate::schedule::AT_ONCE
     }
@@ -119,8 +122,8 @@ pub trait Harness: Debug + Send + Sync + 'static {
         Err(missing("lose_data"))
     }
 
-    /// Deletes the data that the store keeps for an unused lock, as the store's own clean-up would. If the harness offers
-    /// [`Fault::RecordStore`], delete the record even if the lock is held.
+    /// Deletes the data that the store keeps for an unused lock, as the store's own clean-up would. If the harness
+    /// offers [`Fault::RecordStore`], delete the record even if the lock is held.
     ///
     /// # Errors
     /// Fails if the data can't be deleted.
@@ -145,8 +148,8 @@ pub trait Harness: Debug + Send + Sync + 'static {
     }
 
     /// Counts the keys, rows, nodes and queue entries of all locks whose key begins with `prefix`. Don't count
-    /// [idle records](dlock_core::record::Record::is_idle) or the ids of cancelled requests (rule R3). Also skip any data that the
-    /// store removes within ten seconds.
+    /// [idle records](dlock_core::record::Record::is_idle) or the ids of cancelled requests (rule R3). Also skip any
+    /// data that the store removes within ten seconds.
     ///
     /// # Errors
     /// Fails if the number of entries can't be determined.
@@ -162,8 +165,9 @@ pub trait Harness: Debug + Send + Sync + 'static {
         Err(missing("requests"))
     }
 
-    /// Returns environment variables for worker processes. The suite starts the test program again with these variables. The function
-    /// that you pass to [`run`](crate::run) must then connect to the same store, instead of starting a new server.
+    /// Returns environment variables for worker processes. The suite starts the test program again with these
+    /// variables. The function that you pass to [`run`](crate::run) must then connect to the same store, instead of
+    /// starting a new server.
     fn worker_environment(&self) -> Vec<(String, String)> {
         Vec::new()
     }
@@ -176,8 +180,8 @@ pub trait Harness: Debug + Send + Sync + 'static {
         Err(missing("end_session"))
     }
 
-    /// Connects a new client to the backend's record store, for example with `any_store(MyStore::connect(…))`. The suite then
-    /// also tests the [`RecordStore`](dlock_core::record::RecordStore) directly.
+    /// Connects a new client to the backend's record store, for example with `any_store(MyStore::connect(…))`. The
+    /// suite then also tests the [`RecordStore`](dlock_core::record::RecordStore) directly.
     ///
     /// # Errors
     /// Fails if the client can't connect.
@@ -188,8 +192,8 @@ pub trait Harness: Debug + Send + Sync + 'static {
     /// Connects a new client to a record store that implements [`Purge`](dlock_core::record::Purge), and returns
     /// `Some(AnyPurge::new(store))`. With the default, `None`, the run reports that purging was not checked.
     ///
-    /// Each request must end within `op_timeout`. If `proxy` is given, connect through it, as [`Harness::proxied_client`] does. Only a
-    /// harness that lists [`Fault::Proxy`] gets a proxy.
+    /// Each request must end within `op_timeout`. If `proxy` is given, connect through it, as
+    /// [`Harness::proxied_client`] does. Only a harness that lists [`Fault::Proxy`] gets a proxy.
     ///
     /// # Errors
     /// Fails if the client can't connect.
@@ -218,10 +222,12 @@ pub trait Harness: Debug + Send + Sync + 'static {
         Ok(None)
     }
 
-    /// Makes the store answer writes with an error if `is_on`, and accept them again otherwise, as with full memory or a revoked right.
-    /// Return when the change applies to all connected clients. `refusal` is one of [`Harness::refusals`].
+    /// Makes the store answer writes with an error if `is_on`, and accept them again otherwise, as with full memory or
+    /// a revoked right. Return when the change applies to all connected clients. `refusal` is one of
+    /// [`Harness::refusals`].
     ///
-    /// The suite first calls this method with `false`, and then connects the clients that will be refused. No other case runs meanwhile.
+    /// The suite first calls this method with `false`, and then connects the clients that will be refused. No other
+    /// case runs meanwhile.
     ///
     /// # Errors
     /// The default fails with [`ErrorKind::Unsupported`]. The run then reports that refused writes were not checked.
@@ -229,9 +235,10 @@ pub trait Harness: Debug + Send + Sync + 'static {
         Err(Error::new(ErrorKind::Unsupported, "this harness can't make its store refuse writes"))
     }
 
-    /// Lists the ways in which [`Harness::refuse_writes`] can refuse, each as a word of the store's error, such as `OOM`. The backend's
-    /// errors must contain that word, and be [`ErrorKind::Unavailable`] or [`ErrorKind::Unauthorized`]. The default is one empty
-    /// text, which also allows [`ErrorKind::Unexpected`] and [`ErrorKind::InvalidConfig`].
+    /// Lists the ways in which [`Harness::refuse_writes`] can refuse, each as a word of the store's error, such as
+    /// `OOM`. The backend's errors must contain that word, and be [`ErrorKind::Unavailable`] or
+    /// [`ErrorKind::Unauthorized`]. The default is one empty text, which also allows [`ErrorKind::Unexpected`] and
+    /// [`ErrorKind::InvalidConfig`].
     fn refusals(&self) -> &'static [&'static str] {
         &[UNNAMED_REFUSAL]
     }
@@ -244,8 +251,8 @@ pub trait Harness: Debug + Send + Sync + 'static {
         Ok(Proxy::in_process())
     }
 
-    /// Connects a new client that sends all its requests through the proxy, without TLS. The client must send at least one request
-    /// while it connects. The connection attempt must finish within `op_timeout`.
+    /// Connects a new client that sends all its requests through the proxy, without TLS. The client must send at least
+    /// one request while it connects. The connection attempt must finish within `op_timeout`.
     ///
     /// # Errors
     /// Fails if the client can't connect. If the proxy refuses connections or does not answer, the error must be
@@ -258,8 +265,8 @@ pub trait Harness: Debug + Send + Sync + 'static {
         Ok(Arc::new(connect_through_proxy(store, proxy, op_timeout).await?))
     }
 
-    /// Connects a client that uses the password `password` to a server that accepts only the password `right`. The suite does not
-    /// check whether this client can acquire locks.
+    /// Connects a client that uses the password `password` to a server that accepts only the password `right`. The
+    /// suite does not check whether this client can acquire locks.
     ///
     /// # Errors
     /// [`ErrorKind::Unauthorized`] if the two passwords differ.
@@ -267,8 +274,8 @@ pub trait Harness: Debug + Send + Sync + 'static {
         Err(missing("client_with_password"))
     }
 
-    /// Connects a client over TLS with the correct password. The server's certificate is signed by an unknown authority, so the
-    /// client must reject it.
+    /// Connects a client over TLS with the correct password. The server's certificate is signed by an unknown
+    /// authority, so the client must reject it.
     ///
     /// # Errors
     /// [`ErrorKind::Unauthorized`] or [`ErrorKind::Unavailable`].

@@ -1,5 +1,5 @@
-//! A test suite for dlock backends. To test your own backend, write a [`Harness`], which connects clients and can inject faults.
-//! Then add a test target with `harness = false` and this `main`:
+//! A test suite for dlock backends. To test your own backend, write a [`Harness`], which connects clients and can
+//! inject faults. Then add a test target with `harness = false` and this `main`:
 //!
 //! ```no_run
 //! # use dlock_conformance::{Harness, run};
@@ -20,23 +20,25 @@
 //! }
 //! ```
 //!
-//! If your store has a server, add `Fault::Proxy`, return [`Proxy::any_protocol`] from [`Harness::proxy`], and implement
-//! [`Harness::proxied_client`]. The suite then injects faults into your real connections. If your backend is a
-//! [`RecordStore`](dlock_core::record::RecordStore), also add `Fault::RecordStore` and implement [`Harness::record_store`]. With
-//! [`Harness::refuse_writes`], the suite checks that your backend never takes an error of the store for an answer.
-//! For a [`SessionStore`](dlock_core::session::SessionStore), implement [`Harness::session_store`].
+//! If your store has a server, add `Fault::Proxy`, return [`Proxy::any_protocol`] from [`Harness::proxy`], and
+//! implement [`Harness::proxied_client`]. The suite then injects faults into your real connections. If your backend is
+//! a [`RecordStore`](dlock_core::record::RecordStore), also add `Fault::RecordStore` and implement
+//! [`Harness::record_store`]. With [`Harness::refuse_writes`], the suite checks that your backend never takes an error
+//! of the store for an answer. For a [`SessionStore`](dlock_core::session::SessionStore), implement
+//! [`Harness::session_store`].
 //!
-//! Each case is a test, named after its group and requirement, for example `tokens::grow_after_a_release`. A case is ignored if the
-//! backend lacks a feature, or if the case could not check its requirement. The end of the run then says what the
-//! harness lacks, and lists the methods that were not checked.
+//! Each case is a test, named after its group and requirement, for example `tokens::grow_after_a_release`. A case is
+//! ignored if the backend lacks a feature, or if the case could not check its requirement. The end of the run then says
+//! what the harness lacks, and lists the methods that were not checked.
 //!
 //! One mistake fails many cases. So a run ends with its most basic failure: what the case saw, the call under test, the
 //! requirement and the usual cause. Cases that fail in a step that they share, such as taking a free lock, are reported
 //! once, with the cause of that step.
 //!
-//! A wrong result fails its case for good. If only a time limit has run out, the message begins with `[delay]`. Requests and waits that
-//! are not about time may take 30 s. If threads have waited for a CPU during a tenth of such a case, the suite says so on standard error,
-//! and repeats the case once, alone. If that happens often, lower [`Harness::cases_at_once`].
+//! A wrong result fails its case for good. If only a time limit has run out, the message begins with `[delay]`.
+//! Requests and waits that are not about time may take 30 s. If threads have waited for a CPU during a tenth of such a
+//! case, the suite says so on standard error, and repeats the case once, alone. If that happens often, lower
+//! [`Harness::cases_at_once`].
 //!
 //! | | |
 //! |---|---|
@@ -49,7 +51,6 @@
 //! | `DLOCK_CONFORMANCE_STRICT=1` | repeats no case |
 //! | `DLOCK_CONFORMANCE_JSON=report.json` | writes a report |
 //! | `DLOCK_CONFORMANCE_LIMIT=600` | gives each case this many seconds instead of 200, and a slow case twice as many |
-//!
 #![doc = include_str!("cases.md")]
 
 mod any_sessions;

@@ -7,8 +7,8 @@ use tokio::task::JoinSet;
 const TASKS: u64 = 50;
 const CALLS: u64 = 20;
 
-/// Makes 1,000 attempts to acquire a free lock while the store is refusing all requests or not answering. Checks that no call
-/// reports the lock as held. Returns any one of the errors.
+/// Makes 1,000 attempts to acquire a free lock while the store is refusing all requests or not answering. Checks that
+/// no call reports the lock as held. Returns any one of the errors.
 ///
 /// Use a client with a short `op_timeout`, because each call may take that long.
 ///

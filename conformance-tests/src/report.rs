@@ -86,11 +86,11 @@ impl Report {
     }
 }
 
-/// Runs all cases whose name contains `filter`, and calls `on_end` after each case. Finally, removes the holders and waiters
-/// that the cases have left. This function blocks, so call it outside a runtime.
+/// Runs all cases whose name contains `filter`, and calls `on_end` after each case. Finally, removes the holders and
+/// waiters that the cases have left. This function blocks, so call it outside a runtime.
 ///
-/// The store may be in use, and notes can't be removed. So a case that writes lasting data runs only if `filter` begins with its group, as
-/// `notes::` does.
+/// The store may be in use, and notes can't be removed. So a case that writes lasting data runs only if `filter` begins
+/// with its group, as `notes::` does.
 pub fn check(backend: &str, harness: Arc<dyn Harness>, filter: &str, on_end: impl Fn(&CaseResult) + Sync) -> Report {
     check_until(backend, harness, filter, &Cancel::new(), on_end)
 }
@@ -143,8 +143,8 @@ fn unrequested(case: &Case, filter: &str) -> Option<CaseResult> {
     })
 }
 
-/// Runs one case. This function blocks, so call it outside a runtime. Don't run another case on the same store at the same time,
-/// because some cases restart or overload the store.
+/// Runs one case. This function blocks, so call it outside a runtime. Don't run another case on the same store at the
+/// same time, because some cases restart or overload the store.
 pub fn run_case(case: &Case, harness: &Arc<dyn Harness>) -> Outcome {
     Execution::new(harness.clone(), Cancel::new()).test(case, None).outcome
 }

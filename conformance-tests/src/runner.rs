@@ -13,12 +13,12 @@ use std::io::Write;
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Runs the suite as the `main` of a test target (`harness = false`), and accepts the arguments of `cargo test`, with at most one filter.
-/// With `--fail-fast`, the first failure ends the run, except for the cases that are more basic.
+/// Runs the suite as the `main` of a test target (`harness = false`), and accepts the arguments of `cargo test`, with
+/// at most one filter. With `--fail-fast`, the first failure ends the run, except for the cases that are more basic.
 ///
-/// `make` creates the harness. If the server is not installed, `make` returns installation instructions, and all cases are skipped. Set
-/// `DLOCK_TEST_REQUIRE=1` to make them fail instead. If the harness can't connect a client, the run fails. The
-/// [crate's documentation](crate) lists the other environment variables.
+/// `make` creates the harness. If the server is not installed, `make` returns installation instructions, and all cases
+/// are skipped. Set `DLOCK_TEST_REQUIRE=1` to make them fail instead. If the harness can't connect a client, the run
+/// fails. The [crate's documentation](crate) lists the other environment variables.
 pub fn run<H: Harness>(backend: &str, make: impl FnOnce() -> Result<H, String>) -> ExitCode {
     let make = || make().map(|harness| Arc::new(harness) as Arc<dyn Harness>);
     if let Some(order) = std::env::var_os(worker::ORDER) {
@@ -107,7 +107,8 @@ impl Level {
     }
 }
 
-/// Returns one test for each case. Each test adds its result to `tested`. `skipped` gets the reasons of the tests that will not run.
+/// Returns one test for each case. Each test adds its result to `tested`. `skipped` gets the reasons of the tests that
+/// will not run.
 fn trials(
     harness: Arc<dyn Harness>,
     arguments: &Arguments,

@@ -83,9 +83,10 @@ pub(crate) fn is_named(case: &Case, name: &str) -> bool {
 
 /// Puts the cases into the order in which they start.
 pub(crate) fn sort(cases: &mut [Case]) {
-    // The basic cases come early, so that their failures are reported first. The slow cases follow, so that the others run while they
-    // sleep. Of the cases that run alone, the slow ones come last, because they leave a lot of data in the store. The refusals come after
-    // all others, because a harness may then connect its clients through a slower gateway.
+    // The basic cases come early, so that their failures are reported first. The slow cases follow, so that the others
+    // run while they sleep. Of the cases that run alone, the slow ones come last, because they leave a lot of data
+    // in the store. The refusals come after all others, because a harness may then connect its clients through a
+    // slower gateway.
     cases.sort_by_cached_key(|case| {
         let rank = rank(case.name);
         (

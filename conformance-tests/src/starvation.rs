@@ -16,8 +16,8 @@ pub(crate) struct Starvation(pub(crate) f64);
 impl Starvation {
     /// Runs `work`, and measures the starvation meanwhile.
     ///
-    /// Linux counts the waits of all processes, and so also those of a server on this machine. A thread that wakes up late shows the
-    /// rest: a paused process or virtual machine, and a system without that count.
+    /// Linux counts the waits of all processes, and so also those of a server on this machine. A thread that wakes up
+    /// late shows the rest: a paused process or virtual machine, and a system without that count.
     pub(crate) fn during(work: &mut dyn FnMut()) -> Self {
         let began = Instant::now();
         let pressure_before = pressure();

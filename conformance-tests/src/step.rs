@@ -88,8 +88,8 @@ impl Step {
             ),
             Step::Recover => (
                 "a repeated call succeeds after a fault",
-                "The client keeps a broken or silent connection, or the repeated call fails because the first one \
-                 has taken effect.",
+                "The client keeps a broken or silent connection, or the repeated call fails because the first one has \
+                 taken effect.",
             ),
             Step::FreeAfterFault => (
                 "a call that meets a fault leaves no entry behind",

@@ -20,7 +20,8 @@ pub(crate) enum Gap {
 }
 
 impl Gap {
-    /// How the text of [`Outcome::Ignored`](crate::Outcome::Ignored) begins. That closed enum has no other place for the gap.
+    /// How the text of [`Outcome::Ignored`](crate::Outcome::Ignored) begins. That closed enum has no other place for
+    /// the gap.
     pub(crate) fn prefix(self) -> &'static str {
         match self {
             Gap::NotApplicable | Gap::OtherLevel => "",
@@ -124,7 +125,8 @@ pub(crate) fn blame(call: impl Into<String>) {
     CURRENT.with_borrow(|notes| drop(notes.failed_call.set(call.into())));
 }
 
-/// Runs `checks`. If they fail, [blames](blame) the call that `call` then returns. Checks that run at the same time are not blamed.
+/// Runs `checks`. If they fail, [blames](blame) the call that `call` then returns. Checks that run at the same time are
+/// not blamed.
 #[allow(clippy::future_not_send, reason = "a case runs on one thread")]
 pub(crate) async fn testing<T>(call: impl Fn() -> Option<String>, checks: impl Future<Output = T>) -> T {
     struct Blame<'a, F: Fn() -> Option<String>>(&'a F);

@@ -55,11 +55,13 @@ fn harness(kind: Flaw, flaw: Option<Flaw>, file: Option<PathBuf>) -> Arc<dyn Har
 struct Miss {
     case: &'static str,
     flaw: Flaw,
-    /// Whether the case has found a wrong result in the correct backend, or has not named the bug. A second try could only hide that.
+    /// Whether the case has found a wrong result in the correct backend, or has not named the bug. A second try could
+    /// only hide that.
     is_final: bool,
 }
 
-/// Runs a case once on a correct backend, and then once for each bug in `flaws`. Returns the bugs that the case did not detect.
+/// Runs a case once on a correct backend, and then once for each bug in `flaws`. Returns the bugs that the case did not
+/// detect.
 fn missed(case: &Case, flaws: &[Flaw], folder: &Path) -> Vec<Miss> {
     let run = |kind: Flaw, flaw: Option<Flaw>| {
         // Only the `processes` cases share records through a file.
@@ -147,8 +149,8 @@ fn shown_stores() -> Vec<String> {
     shown.into_iter().filter(|text| text.contains(OWN_DEBUG)).collect()
 }
 
-/// If this variable is set, the program runs the whole suite on the harness that the value names: a [`Flaw`], `remote` for the correct
-/// store on a TCP server, `queues` for the correct `SessionStore`, or one of the [`misleading_runs`].
+/// If this variable is set, the program runs the whole suite on the harness that the value names: a [`Flaw`], `remote`
+/// for the correct store on a TCP server, `queues` for the correct `SessionStore`, or one of the [`misleading_runs`].
 const RUN: &str = "DLOCK_BROKEN_RUN";
 
 #[derive(Debug)]
@@ -163,9 +165,11 @@ impl Harness for CannotConnect {
 
 /// A basic case that must have no crowd, and the two cases that name why a crowd stalls.
 const AROUND_THE_CROWD: &str = "exclusion::second_request_of_the_same_client_finds_the_lock_held, \
-    sessions::watch_sees_a_deletion_since_the_read, waiting::many_waits_do_not_delay_other_calls";
+                                sessions::watch_sees_a_deletion_since_the_read, \
+                                waiting::many_waits_do_not_delay_other_calls";
 
-/// Checks that a whole run is red and names the cause, if the harness can't connect or the backend hangs. Returns the runs that don't.
+/// Checks that a whole run is red and names the cause, if the harness can't connect or the backend hangs. Returns the
+/// runs that don't.
 fn misleading_runs() -> Vec<String> {
     let runs = [
         ("cannot-connect", "the harness can't connect a client: the port is closed"),

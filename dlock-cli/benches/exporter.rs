@@ -1,7 +1,7 @@
 //! Measures the share of a Redis server's time that `dlock exporter` takes, with a scrape every 5 s. It needs Linux.
 //!
-//! Run it with `cargo bench -p dlock-cli --bench exporter [-- LOCKS OTHER_KEYS]`. To measure another build, set `DLOCK` to its path. To
-//! use another server, such as Valkey, set `SERVER` to its path.
+//! Run it with `cargo bench -p dlock-cli --bench exporter [-- LOCKS OTHER_KEYS]`. To measure another build, set `DLOCK`
+//! to its path. To use another server, such as Valkey, set `SERVER` to its path.
 
 use dlock_fixtures::{RedisOptions, RedisServer, free_port, http, wait_until};
 use futures_util::future::try_join_all;
@@ -33,7 +33,8 @@ async fn measure(count: usize, others: usize) -> Result<()> {
     let program = std::env::var_os("SERVER").map(Into::into);
     let redis = RedisServer::start_with(&RedisOptions { program, ..RedisOptions::default() });
     // Like sessions, these keys expire and are long enough for a lock. That is the worst case.
-    let fill = "local value = string.rep('x', 100) for n = 1, ARGV[1] do redis.call('SET', 'session:' .. n, value, 'EX', 80000) end";
+    let fill = "local value = string.rep('x', 100) for n = 1, ARGV[1] do redis.call('SET', 'session:' .. n, value, \
+                'EX', 80000) end";
     redis.command(&["EVAL", fill, "0", &others.to_string()]);
     let locks = dlocks::connect(&format!("{}?op_timeout=1m&ttl=6h", redis.url())).await?;
     let _guards = try_join_all((0..count).map(|number| locks.lock(format!("invoices/{number}")).acquire())).await?;
@@ -69,12 +70,12 @@ async fn measure(count: usize, others: usize) -> Result<()> {
     let status = status?;
     let memory = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap_or_default().trim();
     let lasted = meter.started.elapsed();
-    let touched = "local touched = 0 for n = 1, ARGV[1] do \
-        if redis.call('OBJECT', 'IDLETIME', 'session:' .. n) < ARGV[2] + 5 then touched = touched + 1 end end return touched";
+    let touched = "local touched = 0 for n = 1, ARGV[1] do if redis.call('OBJECT', 'IDLETIME', 'session:' .. n) < \
+                   ARGV[2] + 5 then touched = touched + 1 end end return touched";
     let touched = redis.command(&["EVAL", touched, "0", &others.to_string(), &lasted.as_secs().to_string()]);
     println!(
-        "{count} locks, {others} other keys: {share:.2}% of the server's time over {lasted:.0?} (on top of {idle:.2}% when idle), \
-         all shown after {complete_after:.0?}, {touched} idle times reset, peak memory {memory}"
+        "{count} locks, {others} other keys: {share:.2}% of the server's time over {lasted:.0?} (on top of {idle:.2}% \
+         when idle), all shown after {complete_after:.0?}, {touched} idle times reset, peak memory {memory}"
     );
     Ok(())
 }

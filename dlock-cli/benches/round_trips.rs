@@ -1,6 +1,7 @@
 //! Measures how many round trips the usual cases take: the time through a slow relay, divided by the relay's delay.
 //!
-//! Run it with `cargo bench -p dlock-cli --features full --bench round_trips`, and name stores after `--` to measure only those.
+//! Run it with `cargo bench -p dlock-cli --features full --bench round_trips`, and name stores after `--` to measure
+//! only those.
 #![allow(clippy::unwrap_used)]
 
 use dlock_fixtures::{Relay, Store};
@@ -77,7 +78,8 @@ fn main() -> Result<(), String> {
     let names = std::env::args().skip(1).filter(|name| !name.starts_with('-'));
     let named = names.map(|name| Store::named(&name)).collect::<Result<Vec<_>, _>>()?;
     println!(
-        "| store | one key in a loop | a new key | used last by another client | after silence | idle in a hand-over | `dlock run` |"
+        "| store | one key in a loop | a new key | used last by another client | after silence | idle in a hand-over \
+         | `dlock run` |"
     );
     println!("|---|---:|---:|---:|---:|---:|---:|");
     for store in if named.is_empty() { Store::each().collect() } else { named } {

@@ -27,7 +27,8 @@ impl Cli {
         if !cfg!(feature = "local") {
             command = command.mut_arg("url", |url| url.help("The store; `dlock --help` lists the forms of its URL"));
         }
-        // `run` gets its own copies of the global options, so that its short help can leave some out. `cron` has no default store.
+        // `run` gets its own copies of the global options, so that its short help can leave some out. `cron` has no
+        // default store.
         let globals: Vec<_> = command.get_arguments().cloned().collect();
         command = command.mut_subcommands(|subcommand| match subcommand.get_name() {
             "run" => help::with_usual_options_first(subcommand.args(&globals)),
@@ -37,7 +38,8 @@ impl Cli {
         command.long_version(&*help::version(registry).leak()).after_help(help::overview(registry))
     }
 
-    /// Without `--any` or `--all`, a second word is no key: in `dlock run k git checkout -- file`, it belongs to the command.
+    /// Without `--any` or `--all`, a second word is no key: in `dlock run k git checkout -- file`, it belongs to the
+    /// command.
     pub(crate) fn read(registry: &Registry) -> Result<Self, clap::Error> {
         let mut command = Self::described(registry);
         if !std::env::args_os().take_while(|word| word != "--").any(|word| word == "--any" || word == "--all") {
@@ -64,7 +66,8 @@ pub(crate) struct StoreArgs {
     /// The store, for example redis://host:6379 or local:/path/locks.db [default: a file in your state folder]
     #[arg(long, global = true, env = "DLOCK_URL", hide_env_values = true, value_name = "URL")]
     pub(crate) url: Option<String>,
-    /// Read the URL from this file, to keep its password out of the command line and CMD's environment [env: DLOCK_URL_FILE]
+    /// Read the URL from this file, to keep its password out of the command line and CMD's environment [env:
+    /// DLOCK_URL_FILE]
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) url_file: Option<PathBuf>,
     /// The prefix of all keys: with `billing`, the key `x` is `billing/x` in the store
@@ -105,7 +108,8 @@ pub(crate) enum Command {
     Release {
         /// The text that `dlock acquire` has printed
         ticket: String,
-        /// How long to wait for the store, and for running steps to stop [default: 30s for the store, no limit for the steps]
+        /// How long to wait for the store, and for running steps to stop [default: 30s for the store, no limit for the
+        /// steps]
         #[arg(short, long, alias = "timeout", value_parser = duration, value_name = "DURATION")]
         wait: Option<Duration>,
     },
@@ -191,9 +195,11 @@ pub(crate) enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Run the conformance tests against a live store; takes about a minute, and strains the store; `dlock doctor` is the quick test
+    /// Run the conformance tests against a live store; takes about a minute, and strains the store; `dlock doctor` is
+    /// the quick test
     Check {
-        /// Run only tests whose name contains this text; those of notes:: and jobs:: leave data behind, and run only if named
+        /// Run only tests whose name contains this text; those of notes:: and jobs:: leave data behind, and run only
+        /// if named
         #[arg(default_value = "")]
         filter: String,
         /// Print JSON
@@ -276,7 +282,8 @@ pub(crate) struct ExporterArgs {
     /// Where to listen: PORT on loopback, HOST:PORT, or :PORT on all interfaces
     #[arg(long, alias = "web.listen-address", value_name = "ADDRESS", default_value = "127.0.0.1:9797")]
     pub(crate) listen: String,
-    /// Read the store at most this often [default: 5s, longer with many locks on Redis, and 5m if the store charges for requests]
+    /// Read the store at most this often [default: 5s, longer with many locks on Redis, and 5m if the store charges
+    /// for requests]
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     pub(crate) interval: Option<Duration>,
     /// Count all keys that begin with this text as one group; may be repeated
@@ -315,7 +322,8 @@ pub(crate) struct AcquireArgs {
 pub(crate) struct RunArgs {
     #[command(flatten)]
     pub(crate) limit: WaitArgs,
-    /// The exit status if another client holds the lock; if N is 0, `dlock` reports that, or a job that is done, only if it looks wrong
+    /// The exit status if another client holds the lock; if N is 0, `dlock` reports that, or a job that is done, only
+    /// if it looks wrong
     #[arg(
         short = 'E',
         long,
@@ -348,10 +356,12 @@ pub(crate) struct RunArgs {
     /// Hold the lock for at most this long; shortly before the limit, CMD gets SIGTERM, and then SIGKILL (see --grace)
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     pub(crate) max_hold: Option<Duration>,
-    /// Time between SIGTERM and SIGKILL when the lock is about to be lost; at most a third of both --ttl and --max-hold [default: 5s]
+    /// Time between SIGTERM and SIGKILL when the lock is about to be lost; at most a third of both --ttl and
+    /// --max-hold [default: 5s]
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     pub(crate) grace: Option<Duration>,
-    /// After CMD has exited, keep the lock for up to this long while the processes that CMD started finish; then they get SIGTERM
+    /// After CMD has exited, keep the lock for up to this long while the processes that CMD started finish; then they
+    /// get SIGTERM
     #[arg(long, value_parser = duration, value_name = "DURATION", default_value = "10s")]
     pub(crate) linger: Duration,
     /// Pass signals on to every process that CMD started, and not only to CMD
@@ -387,8 +397,8 @@ pub(crate) struct WaitArgs {
     /// Give up at once if another client holds the lock
     #[arg(short = 'n', long = "try", aliases = ["nonblock", "nonblocking", "nb"], conflicts_with = "wait")]
     pub(crate) try_once: bool,
-    /// How long to wait for the lock, including during store outages, for example 30s or 5m [default: wait indefinitely, but fail if
-    /// the store is down]
+    /// How long to wait for the lock, including during store outages, for example 30s or 5m [default: wait
+    /// indefinitely, but fail if the store is down]
     #[arg(short, long, alias = "timeout", value_parser = duration, value_name = "DURATION")]
     pub(crate) wait: Option<Duration>,
 }
@@ -405,8 +415,8 @@ const NOT_FOR_JOBS: [&str; 7] = ["shared", "permits", "at_least", "exit_early", 
 #[derive(Args, Debug)]
 #[command(next_help_heading = "Jobs", group = ArgGroup::new("recorded"))]
 pub(crate) struct JobArgs {
-    /// Run CMD unless it has succeeded since the last time of a cron schedule such as '0 3 * * *'; or in this hour, day, week, month
-    /// or year; or in this period of a DURATION
+    /// Run CMD unless it has succeeded since the last time of a cron schedule such as '0 3 * * *'; or in this hour,
+    /// day, week, month or year; or in this period of a DURATION
     #[arg(long, group = "recorded", conflicts_with_all = NOT_FOR_JOBS, value_name = "PERIOD")]
     pub(crate) once_per: Option<Period>,
     /// Run CMD unless it has succeeded for this id, such as a version
@@ -425,7 +435,8 @@ pub(crate) struct JobArgs {
     )]
     #[arg(conflicts_with_all = NOT_FOR_JOBS)]
     pub(crate) time_zone: Option<String>,
-    /// Start CMD at most N times per period or id, on all machines together; a run that crashed counts [default: no limit]
+    /// Start CMD at most N times per period or id, on all machines together; a run that crashed counts [default: no
+    /// limit]
     #[arg(long, requires = "recorded", conflicts_with = "history", value_parser = attempts, value_name = "N")]
     pub(crate) attempts: Option<u32>,
     /// Run CMD even if this run is done, paused or has no attempt left; `dlock` still waits for the lock

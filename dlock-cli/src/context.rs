@@ -7,8 +7,8 @@ use tokio::task::JoinHandle;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Context {
     pub(crate) registry: Registry,
-    /// Until when the command waits for a lock, a file, or a store that is down. `None` if the user has set no limit, or wants a single
-    /// attempt.
+    /// Until when the command waits for a lock, a file, or a store that is down. `None` if the user has set no limit,
+    /// or wants a single attempt.
     pub(crate) wait_until: Option<Moment>,
     /// Whether the user wants a single attempt.
     pub(crate) tries_once: bool,

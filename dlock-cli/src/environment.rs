@@ -46,8 +46,8 @@ impl fmt::Display for Holding {
     }
 }
 
-/// `named` has the command's locks in the user's order. A value of `None` removes the variable, which may be left over from an outer
-/// `dlock run`.
+/// `named` has the command's locks in the user's order. A value of `None` removes the variable, which may be left over
+/// from an outer `dlock run`.
 pub(crate) fn for_command(
     store: &StoreArgs,
     named: &[(String, Holding)],
@@ -84,7 +84,8 @@ fn inherited() -> Vec<Holding> {
     std::env::var(SCOPE).unwrap_or_default().split(' ').filter_map(Holding::parse).collect()
 }
 
-/// The locks of the jobs that this process is a part of. A daemon inherits the variable too, but nothing would end it with the lock.
+/// The locks of the jobs that this process is a part of. A daemon inherits the variable too, but nothing would end it
+/// with the lock.
 pub(crate) fn outer_locks() -> Vec<Holding> {
     #[cfg(unix)]
     {
@@ -144,7 +145,8 @@ fn url_variables() -> u16 {
     bytes.fold(0, |sum: u16, byte| sum.wrapping_mul(31).wrapping_add((*byte).into()))
 }
 
-/// An inner command inherits no options, so it may use other locks than its author thinks. `keys` are the keys that it names.
+/// An inner command inherits no options, so it may use other locks than its author thinks. `keys` are the keys that it
+/// names.
 pub(crate) fn warn_about_outer_options(store: &StoreArgs, keys: &[String]) {
     let outer_option = std::env::var(URL_OPTION).unwrap_or_default();
     if let Some(option) = outer_option.strip_suffix(&format!(" {}", url_variables()))
@@ -152,7 +154,8 @@ pub(crate) fn warn_about_outer_options(store: &StoreArgs, keys: &[String]) {
         && !store.is_url_on_command_line
     {
         print_message(&format!(
-            "warning: the outer `dlock run` has {option}, which this command does not inherit; repeat it, or set DLOCK_URL"
+            "warning: the outer `dlock run` has {option}, which this command does not inherit; repeat it, or set \
+             DLOCK_URL"
         ));
     }
     let prefix = std::env::var("DLOCK_PREFIX").unwrap_or_default();
@@ -164,7 +167,8 @@ pub(crate) fn warn_about_outer_options(store: &StoreArgs, keys: &[String]) {
         && !keys.iter().all(is_meant)
     {
         print_message(&format!(
-            "warning: the outer `dlock run` has the prefix {prefix:?}, and this command has none; repeat --prefix, or write --prefix ''"
+            "warning: the outer `dlock run` has the prefix {prefix:?}, and this command has none; repeat --prefix, or \
+             write --prefix ''"
         ));
     }
 }
@@ -174,8 +178,8 @@ pub(crate) fn is_own_key(key: &str) -> bool {
     std::env::var("DLOCK_KEY").is_ok_and(|outer| outer == key)
 }
 
-/// Lets `dlock show "$DLOCK_KEY"` find the job's own lock. Other keys and `dlock run` never inherit the prefix, because they would then
-/// name other locks than the same command outside the job.
+/// Lets `dlock show "$DLOCK_KEY"` find the job's own lock. Other keys and `dlock run` never inherit the prefix, because
+/// they would then name other locks than the same command outside the job.
 pub(crate) fn with_own_prefix(mut store: StoreArgs, key: &str) -> StoreArgs {
     if store.prefix.is_none() && is_own_key(key) && prefix_of_url(&store).is_none() {
         store.prefix = std::env::var("DLOCK_PREFIX").ok();

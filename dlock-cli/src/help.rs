@@ -1,7 +1,7 @@
 //! The longer texts of `--help` and of the manual pages.
 //!
-//! A text consists of sections, which are separated by empty lines. Each section has a heading that ends with a colon, and lines that
-//! are indented and fit into 80 columns.
+//! A text consists of sections, which are separated by empty lines. Each section has a heading that ends with a colon,
+//! and lines that are indented and fit into 80 columns.
 
 use clap::{Arg, Command};
 use dlocks::Registry;
@@ -206,7 +206,8 @@ pub(crate) fn run() -> String {
     format!("{RUN_FORMS}\n\n{RUN}\n\n{EXIT_CODES}")
 }
 
-/// Makes `dlock run -h` fit a screen: it shows the examples, and then only the usual options. `--help` begins with the same ones.
+/// Makes `dlock run -h` fit a screen: it shows the examples, and then only the usual options. `--help` begins with the
+/// same ones.
 pub(crate) fn with_usual_options_first(run: Command) -> Command {
     run.help_template("{about}\n\n{usage-heading} {usage}\n\n{before-help}{all-args}{after-help}")
         .mut_args(place_option)

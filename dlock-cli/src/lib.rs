@@ -32,8 +32,8 @@ use std::process::ExitCode;
 
 /// Runs `dlock` with the arguments of this process and the stores of `registry`, and returns its exit status.
 ///
-/// Call it first in your `main`, and outside a tokio runtime. `dlock run` starts the program again to supervise its command, so any code
-/// before this call runs several times.
+/// Call it first in your `main`, and outside a tokio runtime. `dlock run` starts the program again to supervise its
+/// command, so any code before this call runs several times.
 pub fn main(registry: Registry) -> ExitCode {
     #[cfg(unix)]
     if let Some(code) = supervisor::run_internal() {

@@ -10,13 +10,14 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 /// The time limit for releasing a lock after an error or a termination signal.
 pub(crate) const CLEAN_UP_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The signals that `dlock` forwards to the command. Signals that were ignored at startup, for example by `nohup`, stay ignored.
+/// The signals that `dlock` forwards to the command. Signals that were ignored at startup, for example by `nohup`, stay
+/// ignored.
 pub(crate) struct Signals {
     streams: Vec<(Signal, i32)>,
     /// Handles SIGCHLD. If SIGCHLD is ignored, the kernel discards the exit statuses of child processes.
     _children: Signal,
-    /// Whether a termination signal has arrived. The signal handler itself sets the flags, because a signal to the whole process group
-    /// may end the command before the streams report it.
+    /// Whether a termination signal has arrived. The signal handler itself sets the flags, because a signal to the
+    /// whole process group may end the command before the streams report it.
     was_told_to_end: Arc<AtomicBool>,
     /// Whether a SIGINT has arrived that the command has not handled.
     is_interrupted: Arc<AtomicBool>,
@@ -69,15 +70,16 @@ impl Signals {
         self.is_caller_interrupted |= number == SIGINT;
     }
 
-    /// Records the command's exit status. A command that does not end with 130 has handled any earlier Ctrl-C, as `psql` does.
+    /// Records the command's exit status. A command that does not end with 130 has handled any earlier Ctrl-C, as
+    /// `psql` does.
     pub(crate) fn command_exited(&self, status: u8) {
         if status != crate::exit::of_signal(SIGINT) {
             self.is_interrupted.store(false, Ordering::SeqCst);
         }
     }
 
-    /// After Ctrl-C, terminates this process with SIGINT. bash stops a script only if the running program dies of the signal, and not if
-    /// it exits with 130.
+    /// After Ctrl-C, terminates this process with SIGINT. bash stops a script only if the running program dies of the
+    /// signal, and not if it exits with 130.
     pub(crate) fn die_if_interrupted(&self) {
         if self.is_interrupted.load(Ordering::SeqCst)
             && (self.is_caller_interrupted || crate::supervisor::has_terminal())

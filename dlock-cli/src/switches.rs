@@ -14,7 +14,8 @@ pub(crate) struct StoredSwitch {
     pub(crate) new: u64,
 }
 
-/// Returns the switches that the store lists within `limit`. The user may lack the right to list them, so errors are ignored.
+/// Returns the switches that the store lists within `limit`. The user may lack the right to list them, so errors are
+/// ignored.
 pub(crate) async fn stored(backend: &dyn LockBackend, limit: Duration) -> Vec<StoredSwitch> {
     let mut found = Vec::new();
     let mut locks = backend.list(KEYS);

@@ -95,7 +95,8 @@ pub(crate) fn holders(info: &LockInfo) -> String {
     }
 }
 
-/// Names the number of permits in force, which is the smallest among the holders, and a smaller one that a waiter brings.
+/// Names the number of permits in force, which is the smallest among the holders, and a smaller one that a waiter
+/// brings.
 pub(crate) fn permits(info: &LockInfo) -> Option<String> {
     let limit = |mode| if let Some(dlocks::Mode::Permit { limit }) = mode { Some(limit) } else { None };
     let in_force = info.holders.iter().filter_map(|holder| limit(holder.mode)).min()?;
@@ -109,8 +110,9 @@ pub(crate) fn permits(info: &LockInfo) -> Option<String> {
 pub(crate) fn foreign_data(info: &LockInfo) -> Option<String> {
     info.holders.iter().any(|holder| holder.is_foreign_data).then(|| {
         format!(
-            "the key {:?} has another program's value without an expiry; if that is data and no lock, give all clients a prefix \
-             (--prefix), or delete the value with `dlock break --force` under the present prefix. Neither excludes that program",
+            "the key {:?} has another program's value without an expiry; if that is data and no lock, give all \
+             clients a prefix (--prefix), or delete the value with `dlock break --force` under the present prefix. \
+             Neither excludes that program",
             info.key.as_str()
         )
     })

@@ -66,7 +66,8 @@ fn hint(error: &Error) -> Option<String> {
                 typed(error, ContextKind::InvalidArg).filter(|typed| typed.starts_with('-') && !may_be_secret(typed));
             let unknown = option.map(|option| format!("`dlock acquire` has no option {}; ", text::printable(option)));
             Some(format!(
-                "{}write `dlock acquire KEY --for DURATION`, with --try, --wait, --label or --json, or with --any and several keys; its lock is always exclusive; to hold a lock for one command, {RUN_FORMS}",
+                "{}write `dlock acquire KEY --for DURATION`, with --try, --wait, --label or --json, or with --any and \
+                 several keys; its lock is always exclusive; to hold a lock for one command, {RUN_FORMS}",
                 unknown.unwrap_or_default()
             ))
         }
@@ -79,14 +80,15 @@ fn hint(error: &Error) -> Option<String> {
             if argument.contains("://") { Some(URL_HINT.to_owned()) } else { argument_hint(argument, is_run) }
         }
         ErrorKind::MissingRequiredArgument if is_run => Some(format!(
-            "`dlock run` needs a key and a command: {RUN_FORMS}; to lock only a part of a script, move that part into the command"
+            "`dlock run` needs a key and a command: {RUN_FORMS}; to lock only a part of a script, move that part into \
+             the command"
         )),
         _ => None,
     }
 }
 
-const SCHEDULE_HINT: &str = "the shell splits a schedule without quotes, and replaces each * with file names; write it in quotes, \
-                             as in --once-per '0 3 * * *'";
+const SCHEDULE_HINT: &str = "the shell splits a schedule without quotes, and replaces each * with file names; write \
+                             it in quotes, as in --once-per '0 3 * * *'";
 const URL_HINT: &str = "an argument looks like a URL; name the store with --url URL, or with DLOCK_URL";
 const RUN_FORMS: &str = "write `dlock run [OPTIONS] KEY -- COMMAND…` or `dlock run [OPTIONS] KEY -c 'COMMAND LINE'`";
 

@@ -138,8 +138,8 @@ impl<'a> Wanted<'a> {
         let began = SystemTime::now();
         tokio::time::sleep(QUIET_WAIT).await;
         let mut seen = self.look().await.and_then(Result::ok).unwrap_or_default();
-        // The store shows this command too: with some of `--all` locks, or with a grant that is still in flight. Other callers may have
-        // the same label, but then they have mostly held the lock before.
+        // The store shows this command too: with some of `--all` locks, or with a grant that is still in flight. Other
+        // callers may have the same label, but then they have mostly held the lock before.
         let is_this = |holder: &HolderInfo| {
             holder.label.as_ref() == self.store.context.label.get()
                 && holder.label.is_some()

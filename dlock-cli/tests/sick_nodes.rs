@@ -130,14 +130,16 @@ fn sick_follower_costs_nothing(kind: ClusterKind, state: State) {
     std::thread::sleep((TTL + TTL / 5).saturating_sub(begun.elapsed()));
     let losses: Vec<_> = holders.into_iter().map(finish).filter(|(code, _)| *code != Some(0)).collect();
     println!(
-        "{kind:?}, a follower {state:?}: {} of {TRIES} commands succeeded in {took:.1?}, and {} of {HOLDERS} holders kept their locks",
+        "{kind:?}, a follower {state:?}: {} of {TRIES} commands succeeded in {took:.1?}, and {} of {HOLDERS} holders \
+         kept their locks",
         TRIES - failures.len(),
         HOLDERS - losses.len()
     );
     assert!(failures.is_empty() && losses.is_empty(), "{failures:#?} {losses:#?}");
 }
 
-/// The holder reaches all machines, and its rival only the majority. `hosts` is how many of them the holder's URL names.
+/// The holder reaches all machines, and its rival only the majority. `hosts` is how many of them the holder's URL
+/// names.
 fn cut_off_leader_is_replaced(kind: ClusterKind, hosts: usize) {
     const SHORT_TTL: Duration = Duration::from_secs(5);
     let mut cluster = Cluster::start(kind);
@@ -165,7 +167,8 @@ fn cut_off_leader_is_replaced(kind: ClusterKind, hosts: usize) {
     });
     let (code, _) = finish(holder);
     println!(
-        "{kind:?}, the leader is cut off: a free lock after {granted_after:.1?}, the holder's status {code:?}, overlap {overlap:.1?}"
+        "{kind:?}, the leader is cut off: a free lock after {granted_after:.1?}, the holder's status {code:?}, \
+         overlap {overlap:.1?}"
     );
     assert!(overlap < SHORT_TTL, "two holders for {overlap:?}");
     for (name, waiter) in [("free", free), ("rival", rival)] {

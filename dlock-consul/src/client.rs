@@ -31,7 +31,8 @@ pub(crate) struct ConsulClient {
     patience: Duration,
     /// The path of a key that the token may read.
     probe_path: String,
-    /// Limits the number of requests in flight to [`MOST_REQUESTS`]. Does not apply to blocking queries and session renewals.
+    /// Limits the number of requests in flight to [`MOST_REQUESTS`]. Does not apply to blocking queries and session
+    /// renewals.
     requests: Semaphore,
     /// The latest ACL token. It applies while `token_file` can't be read.
     token: Mutex<Option<HeaderValue>>,
@@ -87,8 +88,8 @@ impl ConsulClient {
         })
     }
 
-    /// Waits until fewer than [`MOST_REQUESTS`] requests are in flight, and then sends the request. The caller must set a time
-    /// limit.
+    /// Waits until fewer than [`MOST_REQUESTS`] requests are in flight, and then sends the request. The caller must set
+    /// a time limit.
     async fn send(&self, method: Method, path: &str, query: &str, body: Vec<u8>) -> Result<Reply> {
         // `acquire` can't fail, because the semaphore is never closed.
         let _permit = self.requests.acquire().await;
@@ -107,13 +108,14 @@ impl ConsulClient {
                 return Err(Error::new(ErrorKind::Unavailable, message).with_effect(Effect::Unknown));
             }
         };
-        // A server replies with a 5xx status if the cluster has no leader, or if the server is shutting down. It replies with 429 if
-        // it gets too many requests.
+        // A server replies with a 5xx status if the cluster has no leader, or if the server is shutting down. It
+        // replies with 429 if it gets too many requests.
         pending.is_answered = !reply.status.is_server_error() && reply.status != StatusCode::TOO_MANY_REQUESTS;
         Ok(reply)
     }
 
-    /// Resolves when the client has left this server, because it hangs or is cut off from the leader while another one answers.
+    /// Resolves when the client has left this server, because it hangs or is cut off from the leader while another one
+    /// answers.
     async fn leave_if_sick(&self, server: usize) {
         let mut left = self.left.subscribe();
         let is_left = async { while left.changed().await.is_ok() && *left.borrow() != Some(server) {} };
@@ -148,7 +150,8 @@ impl ConsulClient {
         self.read_keys::<Vec<KeyValue>>(&reply).map(|_| server)
     }
 
-    /// Makes the first server that reaches the leader the current one. Returns `false` if there is no choice, or if none answers soon.
+    /// Makes the first server that reaches the leader the current one. Returns `false` if there is no choice, or if
+    /// none answers soon.
     pub(crate) async fn choose_server(&self) -> bool {
         let answer_by = self.clock.now() + self.patience;
         let servers = 0..self.servers.len();
@@ -157,7 +160,8 @@ impl ConsulClient {
         first_success(&self.clock, probes).await.map(|server| self.current.send_replace(server)).is_ok()
     }
 
-    /// Sends a request that changes nothing. `dlock-core` does not repeat all of these, so the next server gets it after a failure.
+    /// Sends a request that changes nothing. `dlock-core` does not repeat all of these, so the next server gets it
+    /// after a failure.
     async fn get(&self, path: &str, query: &str) -> Result<Reply> {
         for _ in 1..self.servers.len() {
             match self.send(Method::GET, path, query, Vec::new()).await {
@@ -230,7 +234,8 @@ impl ConsulClient {
         }
     }
 
-    /// Decodes the reply to a read of keys. A proxy also answers with 404, but without an index, and the keys may well exist.
+    /// Decodes the reply to a read of keys. A proxy also answers with 404, but without an index, and the keys may well
+    /// exist.
     fn read_keys<T: DeserializeOwned + Default>(&self, reply: &Reply) -> Result<T> {
         match reply.status.as_u16() {
             200 => read_json(reply),
@@ -297,7 +302,8 @@ impl ConsulClient {
         Ok(sessions[0]["TTL"].as_str().and_then(|ttl| ttl.strip_suffix('s')?.parse().ok()).map(Duration::from_secs))
     }
 
-    /// Runs a transaction. If an operation fails, the server changes nothing. `Ok(Err(_))` contains the failed operations.
+    /// Runs a transaction. If an operation fails, the server changes nothing. `Ok(Err(_))` contains the failed
+    /// operations.
     pub(crate) async fn txn(&self, operations: &[Operation<'_>]) -> Result<Result<Vec<KeyValue>, Vec<Refusal>>> {
         // A transaction ignores the namespace and the partition in the query.
         let operations: Vec<_> = operations
@@ -319,15 +325,15 @@ impl ConsulClient {
         }
     }
 
-    /// Reads the keys that begin with `prefix`. Also returns the index from Consul's reply. `what` is a query parameter: `recurse`
-    /// returns keys and values, and `keys` returns only key names.
+    /// Reads the keys that begin with `prefix`. Also returns the index from Consul's reply. `what` is a query
+    /// parameter: `recurse` returns keys and values, and `keys` returns only key names.
     async fn list<T: DeserializeOwned + Default>(&self, prefix: &str, what: &str) -> Result<(u64, T)> {
         let reply = self.get(&key_path(prefix), &format!("{what}&consistent")).await?;
         Ok((index(&reply), self.read_keys(&reply)?))
     }
 
-    /// Reads all keys that begin with `prefix`. Also returns the index from Consul's reply. A blocking query with this index waits for the
-    /// next change.
+    /// Reads all keys that begin with `prefix`. Also returns the index from Consul's reply. A blocking query with this
+    /// index waits for the next change.
     pub(crate) async fn read_all(&self, prefix: &str) -> Result<(u64, Vec<KeyValue>)> {
         self.list(prefix, "recurse").await
     }
@@ -338,7 +344,8 @@ impl ConsulClient {
         Ok(self.read_keys::<Vec<KeyValue>>(&reply)?.pop())
     }
 
-    /// Writes a key if it was last modified at this index, and returns whether it was. Index zero means that the key must not exist.
+    /// Writes a key if it was last modified at this index, and returns whether it was. Index zero means that the key
+    /// must not exist.
     pub(crate) async fn swap(&self, key: &str, index: u64, value: &str) -> Result<bool> {
         read_json(&self.call(Method::PUT, &key_path(key), &format!("cas={index}"), value.into()).await?)
     }
@@ -348,8 +355,8 @@ impl ConsulClient {
         Ok(self.list(prefix, "keys").await?.1)
     }
 
-    /// Waits until the key changes, or until `within` has elapsed. Ignores changes up to `index`. Returns the new index and the key.
-    /// The key is `None` if it does not exist.
+    /// Waits until the key changes, or until `within` has elapsed. Ignores changes up to `index`. Returns the new index
+    /// and the key. The key is `None` if it does not exist.
     pub(crate) async fn wait_for_key(
         &self,
         key: &str,
@@ -389,8 +396,8 @@ impl ConsulClient {
     }
 }
 
-/// The maximum number of requests in flight, not counting blocking queries and session renewals. By default, a server accepts 200
-/// connections from one address.
+/// The maximum number of requests in flight, not counting blocking queries and session renewals. By default, a server
+/// accepts 200 connections from one address.
 const MOST_REQUESTS: usize = 32;
 /// A request waits for this share of `op_timeout` before the client tries the other servers.
 const PATIENCE_SHARE: u32 = 5;

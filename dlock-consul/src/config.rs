@@ -35,7 +35,8 @@ const PREFIX: &str = "dlock/";
 pub(crate) const SHORTEST_TTL: Duration = Duration::from_secs(10);
 
 impl Settings {
-    /// Parses a translated URL, and reads the files that it refers to. The variables of HashiCorp's own tools supply what the URL lacks.
+    /// Parses a translated URL, and reads the files that it refers to. The variables of HashiCorp's own tools supply
+    /// what the URL lacks.
     pub(crate) fn read(url: &StoreUrl) -> Result<Self> {
         Self::read_with(url, |name| std::env::var(name).ok())
     }
@@ -65,7 +66,8 @@ impl Settings {
                 // Older clients with the same URL ignore the variable, and must use the same locks.
                 ignored.extend(name.map(|_| {
                     format!(
-                        "{variable} is ignored, because the URL has a host; add {parameter}= to the URL of every client"
+                        "{variable} is ignored, because the URL has a host; add {parameter}= to the URL of every \
+                         client"
                     )
                 }));
                 None

@@ -1,8 +1,8 @@
 //! The key `.lock` in a lock's folder. `consul lock` and Go's `api.Lock` acquire this key to take the lock.
 //!
-//! If the URL parameter `consul_lock` is set, the first queue entry holds the lock only if its session also holds the `.lock` key.
-//! The value of `.lock` is the name of the queue entry that holds the lock. If another program holds the key, dlock represents that
-//! program as an entry at the front of the queue.
+//! If the URL parameter `consul_lock` is set, the first queue entry holds the lock only if its session also holds the
+//! `.lock` key. The value of `.lock` is the name of the queue entry that holds the lock. If another program holds the
+//! key, dlock represents that program as an entry at the front of the queue.
 
 use crate::client::ConsulClient;
 use crate::session::{ConsulLockState, ConsulSession};
@@ -18,9 +18,11 @@ const FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;
 pub(crate) enum KeyHolder {
     /// The first entry in the queue holds the key or is about to take it. If the queue is empty, the key is free.
     FirstEntry,
-    /// Another program, such as `consul lock`, holds the key. The value is the queue entry that represents this program.
+    /// Another program, such as `consul lock`, holds the key. The value is the queue entry that represents this
+    /// program.
     OtherProgram(QueueEntry),
-    /// This client held the key, but has lost it. The caller must delete the first queue entry and read the queue again.
+    /// This client held the key, but has lost it. The caller must delete the first queue entry and read the queue
+    /// again.
     Lost,
     /// The queue or the key has changed, so the caller must read the queue again.
     Unknown,
@@ -42,12 +44,13 @@ pub(crate) fn is_other_program(entry: &QueueEntry) -> bool {
     entry.name.ends_with(&format!("/{NAME}"))
 }
 
-/// Creates the queue entry that stands for another program. If the program has died, its lock-delay may still block the key. In that
-/// case, the entry has no revision.
+/// Creates the queue entry that stands for another program. If the program has died, its lock-delay may still block the
+/// key. In that case, the entry has no revision.
 fn other_program(folder: &str, key: Option<&KeyValue>) -> KeyHolder {
     let (id, revision) = match key.and_then(|key| Some((key, key.session.as_deref()?))) {
         Some((key, session)) => {
-            // The holder can also be a dlock client whose entry was deleted. The key's value is then the name of that entry.
+            // The holder can also be a dlock client whose entry was deleted. The key's value is then the name of that
+            // entry.
             let value = String::from_utf8(key.value()).unwrap_or_default();
             let entry = value.strip_prefix(folder).and_then(EntryNames::read_entry);
             let id = entry.map_or_else(|| HolderId::from_store(session), |(id, _)| id);
@@ -66,7 +69,8 @@ fn is_held_for(key: &KeyValue, session: &str, entry: &str) -> bool {
 
 /// Returns the holder of the key `.lock`. Takes a free key if the first entry of the queue belongs to `session`.
 ///
-/// `key` contains the last known state of `.lock`. `first` contains the first entry of the queue and the id of its session.
+/// `key` contains the last known state of `.lock`. `first` contains the first entry of the queue and the id of its
+/// session.
 pub(crate) async fn find_holder(
     client: &ConsulClient,
     session: Option<&ConsulSession>,
@@ -75,7 +79,8 @@ pub(crate) async fn find_holder(
     first: Option<(&QueueEntry, &str)>,
 ) -> Result<KeyHolder> {
     if key.is_some_and(|key| key.flags != FLAGS) {
-        let message = "another program uses this lock's key `.lock` in a different way, such as `consul lock -n`; use another name";
+        let message = "another program uses this lock's key `.lock` in a different way, such as `consul lock -n`; use \
+                       another name";
         return Err(Error::new(ErrorKind::Unsupported, message));
     }
     if let Some(held) = key.filter(|key| key.session.is_some()) {
@@ -118,8 +123,8 @@ pub(crate) async fn find_holder(
     }
 }
 
-/// Deletes the key `.lock` if the session holds it for this queue entry. Before you call this function, delete the queue entry.
-/// Otherwise, a request that is still in flight could take the key again.
+/// Deletes the key `.lock` if the session holds it for this queue entry. Before you call this function, delete the
+/// queue entry. Otherwise, a request that is still in flight could take the key again.
 pub(crate) async fn give_back(client: &ConsulClient, session: &str, entry: &str) -> Result<()> {
     let name = name_for(entry);
     let (_, keys) = client.read_all(&name).await?;

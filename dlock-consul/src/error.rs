@@ -34,7 +34,8 @@ pub(crate) fn is_from_server(error: &Error) -> bool {
     std::error::Error::source(error).is_some_and(|source| source.is::<ServerError>())
 }
 
-/// Names the address from `CONSUL_HTTP_ADDR` in the error of a first connection. `dlock-core` knows only the hosts of a URL.
+/// Names the address from `CONSUL_HTTP_ADDR` in the error of a first connection. `dlock-core` knows only the hosts of a
+/// URL.
 pub(crate) fn with_address(error: Error, address: &str) -> Error {
     let chain = error.chain();
     let message = if chain.contains("InvalidContentType") {
@@ -76,27 +77,30 @@ fn classify(status: u16, text: &str, scope: &Scope) -> (ErrorKind, Effect, Strin
         401 => (
             ErrorKind::Unauthorized,
             Effect::NotApplied,
-            "the server, or a proxy in front of it, refused the login; check CONSUL_HTTP_AUTH and the ACL token".to_owned(),
+            "the server, or a proxy in front of it, refused the login; check CONSUL_HTTP_AUTH and the ACL token"
+                .to_owned(),
         ),
         _ if is("Enterprise feature") => (
             ErrorKind::InvalidConfig,
             Effect::NotApplied,
-            "only Consul Enterprise has namespaces and partitions; remove ns and partition from the URL, or unset CONSUL_NAMESPACE and \
-             CONSUL_PARTITION"
+            "only Consul Enterprise has namespaces and partitions; remove ns and partition from the URL, or unset \
+             CONSUL_NAMESPACE and CONSUL_PARTITION"
                 .to_owned(),
         ),
         403 | 409 | 500 if status == 403 || is("Permission denied") => (
             ErrorKind::Unauthorized,
             Effect::NotApplied,
             format!(
-                "the ACL token lacks a permission; give it the rules in the README of dlock-consul: write for key_prefix {prefix:?}, \
-                 session \"dlock\" and node \"dlock\""
+                "the ACL token lacks a permission; give it the rules in the README of dlock-consul: write for \
+                 key_prefix {prefix:?}, session \"dlock\" and node \"dlock\""
             ),
         ),
         _ if is("Invalid Session TTL") => (
             ErrorKind::InvalidConfig,
             Effect::NotApplied,
-            "the TTL is below the servers' minimum; set session_ttl_min in the URL to the value in the servers' configuration".to_owned(),
+            "the TTL is below the servers' minimum; set session_ttl_min in the URL to the value in the servers' \
+             configuration"
+                .to_owned(),
         ),
         _ if is_session_gone(text) => {
             (ErrorKind::Unavailable, Effect::NotApplied, "the session with the servers has ended".to_owned())
@@ -104,7 +108,8 @@ fn classify(status: u16, text: &str, scope: &Scope) -> (ErrorKind, Effect, Strin
         _ if is("No cluster leader") => (
             ErrorKind::Unavailable,
             Effect::Unknown,
-            "the Consul servers have no leader; check that most of them are running and can reach each other".to_owned(),
+            "the Consul servers have no leader; check that most of them are running and can reach each other"
+                .to_owned(),
         ),
         _ if is("No path to datacenter") => (
             ErrorKind::InvalidConfig,
@@ -114,19 +119,28 @@ fn classify(status: u16, text: &str, scope: &Scope) -> (ErrorKind, Effect, Strin
         _ if is("invalid key name") => (
             ErrorKind::InvalidConfig,
             Effect::NotApplied,
-            format!("the servers refuse the key prefix {prefix:?}; use only letters, digits, hyphens, underscores and slashes"),
+            format!(
+                "the servers refuse the key prefix {prefix:?}; use only letters, digits, hyphens, underscores and \
+                 slashes"
+            ),
         ),
         _ if is("cross datacenter lock") => (
             ErrorKind::InvalidConfig,
             Effect::NotApplied,
-            "this agent can't create sessions in another datacenter; connect to a server, or to an agent of that datacenter".to_owned(),
+            "this agent can't create sessions in another datacenter; connect to a server, or to an agent of that \
+             datacenter"
+                .to_owned(),
         ),
         429 => (
             ErrorKind::Unavailable,
             Effect::NotApplied,
-            "the server gets too many requests or connections; raise limits.http_max_conns_per_client or limits.request_limits".to_owned(),
+            "the server gets too many requests or connections; raise limits.http_max_conns_per_client or \
+             limits.request_limits"
+                .to_owned(),
         ),
-        400 | 404 | 405 | 409 | 413 => (ErrorKind::Unexpected, Effect::NotApplied, "the server refused a request".to_owned()),
+        400 | 404 | 405 | 409 | 413 => {
+            (ErrorKind::Unexpected, Effect::NotApplied, "the server refused a request".to_owned())
+        }
         _ => (ErrorKind::Unavailable, Effect::Unknown, "the server answered with an error".to_owned()),
     }
 }

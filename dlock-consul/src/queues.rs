@@ -35,8 +35,8 @@ impl Queues {
         Ok(Self { client, names: settings.names.clone(), uses_consul_lock: settings.uses_consul_lock })
     }
 
-    /// Reads the queue of a lock. If the URL contains `consul_lock=true` and `session` owns the first queue entry, the client
-    /// also tries to acquire the key `.lock`. This shows other programs that the lock is held.
+    /// Reads the queue of a lock. If the URL contains `consul_lock=true` and `session` owns the first queue entry, the
+    /// client also tries to acquire the key `.lock`. This shows other programs that the lock is held.
     pub(crate) async fn read(&self, session: Option<&ConsulSession>, key: &LockKey) -> Result<QueueWithSessions> {
         let folder = self.names.folder(key);
         let (index, keys) = self.client.read_all(&folder).await?;
@@ -45,8 +45,8 @@ impl Queues {
 
     /// Converts the keys in a lock's folder to a queue.
     ///
-    /// If the URL contains `consul_lock=true` and `session` owns the first queue entry, this also tries to acquire the key `.lock`.
-    /// If the session has already lost `.lock`, its queue entry is deleted.
+    /// If the URL contains `consul_lock=true` and `session` owns the first queue entry, this also tries to acquire the
+    /// key `.lock`. If the session has already lost `.lock`, its queue entry is deleted.
     async fn to_queue(
         &self,
         session: Option<&ConsulSession>,
@@ -82,7 +82,8 @@ impl Queues {
         }
     }
 
-    /// Appends an entry to the queue and reads the updated queue. An entry that the session has already added keeps its place.
+    /// Appends an entry to the queue and reads the updated queue. An entry that the session has already added keeps its
+    /// place.
     pub(crate) async fn add(&self, session: &ConsulSession, request: &Request) -> Result<(QueueEntry, Queue)> {
         let id = request.holder();
         let mode = request.mode();
@@ -106,23 +107,25 @@ impl Queues {
             }
             let refusals = match answer? {
                 Ok(keys) => {
-                    // Use only the keys that `read_all` returned. The first operation returns a key only if the mark exists.
+                    // Use only the keys that `read_all` returned. The first operation returns a key only if the mark
+                    // exists.
                     let keys: Vec<_> = keys.into_iter().skip(usize::from(mark_index > 0) + 1).collect();
                     let own = keys.iter().find(|key| key.key == entry.name).and_then(|key| read_entry(&folder, key));
                     let own = own.ok_or_else(|| hidden_entry(&self.client.scope))?;
                     session.on_created(&own);
                     let found = self.to_queue(Some(session), &folder, 0, keys).await;
                     let mut queue = found.map_err(|error| error.with_effect(Effect::Unknown))?.queue;
-                    // The reply contains no index for the whole queue. Watch from the entry's own index instead, so that no later
-                    // change is missed.
+                    // The reply contains no index for the whole queue. Watch from the entry's own index instead, so
+                    // that no later change is missed.
                     queue.revision = own.revision.unwrap_or_default();
                     return Ok((own, queue));
                 }
                 Err(refusals) => refusals,
             };
             let Some(refusal) = refusals.iter().find(|refusal| refusal.op_index > 0) else {
-                // The mark has changed because the client has cancelled another acquisition. This acquisition was not cancelled,
-                // because this call is still running. So read the mark's new index, and try again.
+                // The mark has changed because the client has cancelled another acquisition. This acquisition was not
+                // cancelled, because this call is still running. So read the mark's new index, and try
+                // again.
                 self.read_mark(session).await?;
                 continue;
             };
@@ -146,11 +149,11 @@ impl Queues {
 
     /// Deletes an entry if it is still blocked by other entries. Returns `false` if the entry remains in the queue.
     ///
-    /// The check and the deletion happen in one transaction. Otherwise, two concurrent attempts could both fail even though the lock
-    /// is free (rule Q4).
+    /// The check and the deletion happen in one transaction. Otherwise, two concurrent attempts could both fail even
+    /// though the lock is free (rule Q4).
     pub(crate) async fn leave(&self, session: &ConsulSession, own: &QueueEntry, queue: &Queue) -> Result<bool> {
-        // An exclusive entry can hold the lock only if it is first in the queue. So just check that the current first entry still
-        // exists.
+        // An exclusive entry can hold the lock only if it is first in the queue. So just check that the current first
+        // entry still exists.
         //
         // A transaction can't check more than 63 permits. If a lock has more, two concurrent attempts may both fail.
         let blocking = if own.mode == Mode::Exclusive { &queue.entries[..1] } else { queue.blocking(own) };
@@ -188,8 +191,8 @@ impl Queues {
         Ok(existed)
     }
 
-    /// Call this after an entry was deleted. Cancels any request that may still add the entry, and removes the entry from the
-    /// session's list.
+    /// Call this after an entry was deleted. Cancels any request that may still add the entry, and removes the entry
+    /// from the session's list.
     async fn forget(&self, session: &ConsulSession, name: &str) -> Result<()> {
         if session.may_be_added(name) {
             return self.withdraw(session, name).await;
@@ -197,8 +200,8 @@ impl Queues {
         self.clean_up(session, name).await
     }
 
-    /// Cleans up after a deleted entry: deletes the `.lock` key if the session still holds it for that entry. Then removes the entry
-    /// from the session's list.
+    /// Cleans up after a deleted entry: deletes the `.lock` key if the session still holds it for that entry. Then
+    /// removes the entry from the session's list.
     async fn clean_up(&self, session: &ConsulSession, name: &str) -> Result<()> {
         if session.consul_lock(name) != ConsulLockState::Free {
             consul_lock::give_back(&self.client, &session.id, name).await?;
@@ -213,7 +216,8 @@ impl Queues {
         // Consul changes the mark's index only if its value changes, so write a random value.
         let value = HolderId::random();
         let operations = [Operation::delete(name), Operation::lock(&mark_name, &session.id, value.as_str().as_bytes())];
-        // A moved entry may belong to somebody else, so its deletion needs a condition, and a transaction of its own (rule P2).
+        // A moved entry may belong to somebody else, so its deletion needs a condition, and a transaction of its own
+        // (rule P2).
         let may_be_moved = session.may_be_moved(name);
         match self.client.txn(&operations[usize::from(may_be_moved)..]).await? {
             Ok(keys) => {
@@ -266,7 +270,8 @@ impl Queues {
         Ok(existed)
     }
 
-    /// Checks that the watched entries of a session still exist. A blocking query for each entry would need too many connections.
+    /// Checks that the watched entries of a session still exist. A blocking query for each entry would need too many
+    /// connections.
     pub(crate) async fn check_watched(&self, session: &ConsulSession) -> Result<()> {
         let mut watched = session.watched();
         if watched.len() > MOST_OPERATIONS && !self.uses_consul_lock {

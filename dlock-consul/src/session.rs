@@ -13,9 +13,9 @@ pub struct ConsulSession {
     pub(crate) id: String,
     /// Fires when the session has ended.
     pub(crate) gone: Cancel,
-    /// The latest index of the session's mark, or zero if the mark does not exist. The mark is a key that the client rewrites
-    /// when it cancels an acquisition. The server then refuses late acquire requests, because they contain an older index (rule
-    /// R3).
+    /// The latest index of the session's mark, or zero if the mark does not exist. The mark is a key that the client
+    /// rewrites when it cancels an acquisition. The server then refuses late acquire requests, because they
+    /// contain an older index (rule R3).
     pub(crate) mark_index: AtomicU64,
     /// Whether the client is checking that the watched entries still exist.
     pub(crate) is_checking: AtomicBool,
@@ -75,8 +75,8 @@ impl ConsulSession {
         locked(&self.entries).entry(entry.name.clone()).or_insert_with(new).unanswered += 1;
     }
 
-    /// Records the reply to a request to add this entry. `is_added` says whether the server has added the entry. If the entry was never
-    /// added and no request in flight can add it, it is removed from the list.
+    /// Records the reply to a request to add this entry. `is_added` says whether the server has added the entry. If the
+    /// entry was never added and no request in flight can add it, it is removed from the list.
     pub(crate) fn on_reply(&self, name: &str, is_added: bool) {
         let mut entries = locked(&self.entries);
         let Some(own) = entries.get_mut(name) else { return };
@@ -88,7 +88,8 @@ impl ConsulSession {
         }
     }
 
-    /// Records that a request in flight moves this entry to or from the session. Its watchers must ask the server from now on.
+    /// Records that a request in flight moves this entry to or from the session. Its watchers must ask the server from
+    /// now on.
     pub(crate) fn on_move(&self, name: &str) {
         self.change(name, |own| {
             own.may_be_moved = true;
@@ -107,8 +108,8 @@ impl ConsulSession {
         self.change(&entry.name, |own| own.entry.revision = entry.revision);
     }
 
-    /// Whether a key only has the name of one of the session's entries. After the entry was deleted, a late request can add such a key
-    /// at the end of the queue.
+    /// Whether a key only has the name of one of the session's entries. After the entry was deleted, a late request can
+    /// add such a key at the end of the queue.
     pub(crate) fn is_replacement(&self, key: &KeyValue) -> bool {
         let created = self.change(&key.key, |own| own.entry.revision).flatten();
         created.is_some_and(|created| created.cast_unsigned() != key.create_index)
@@ -119,7 +120,8 @@ impl ConsulSession {
         self.change(name, |own| own.unanswered > 0).unwrap_or_default()
     }
 
-    /// Removes a deleted entry from the list. The caller must make sure that no request in flight can add the entry again.
+    /// Removes a deleted entry from the list. The caller must make sure that no request in flight can add the entry
+    /// again.
     pub(crate) fn forget(&self, name: &str) {
         let forgotten = locked(&self.entries).remove(name);
         if let Some(gone) = forgotten.and_then(|own| own.gone) {
@@ -131,8 +133,8 @@ impl ConsulSession {
         locked(&self.entries).values().map(|own| own.entry.clone()).collect()
     }
 
-    /// Returns a signal that fires when the entry is gone. Returns `None` if the entry may belong to another session. If the signal has
-    /// already fired, the caller must read the queue again.
+    /// Returns a signal that fires when the entry is gone. Returns `None` if the entry may belong to another session.
+    /// If the signal has already fired, the caller must read the queue again.
     pub(crate) fn watch(&self, name: &str) -> Option<Cancel> {
         let watch = |own: &mut OwnEntry| {
             let gone = own.gone.take().unwrap_or_default();

@@ -138,7 +138,8 @@ pub(crate) struct Refusal {
 }
 
 impl TxnReply {
-    /// Returns the keys from all operations, or the errors if any operation failed. A failed transaction changes nothing.
+    /// Returns the keys from all operations, or the errors if any operation failed. A failed transaction changes
+    /// nothing.
     pub(crate) fn into_result(self) -> Result<Vec<KeyValue>, Vec<Refusal>> {
         match self.errors {
             Some(errors) if !errors.is_empty() => Err(errors),

@@ -38,14 +38,15 @@ impl<F: Fn(&str) -> Option<String>> Variables<F> {
     fn address(&self, needs_tls: bool) -> Result<String> {
         let given = self.get("CONSUL_HTTP_ADDR").ok_or_else(|| {
             Error::invalid_config(
-                "a Consul URL needs a host; write consul://host:8500 or consul://h1:8500,h2:8500/prefix, or set CONSUL_HTTP_ADDR",
+                "a Consul URL needs a host; write consul://host:8500 or consul://h1:8500,h2:8500/prefix, or set \
+                 CONSUL_HTTP_ADDR",
             )
         })?;
         let (scheme, rest) = given.split_once("://").unwrap_or(("http", &given));
         if scheme == "unix" {
             return Err(Error::invalid_config(
-                "CONSUL_HTTP_ADDR names a Unix socket, which dlock can't use; add 127.0.0.1 to the agent's addresses.http, and write \
-                 consul://127.0.0.1:8500",
+                "CONSUL_HTTP_ADDR names a Unix socket, which dlock can't use; add 127.0.0.1 to the agent's \
+                 addresses.http, and write consul://127.0.0.1:8500",
             ));
         }
         let address = format!("{}://{}", if needs_tls { "https" } else { scheme }, rest.trim_end_matches('/'));
@@ -93,7 +94,8 @@ impl<F: Fn(&str) -> Option<String>> Variables<F> {
     /// A warning if the user has turned off the check of the server's certificate.
     pub(crate) fn unverified(&self) -> Option<String> {
         let is_off = self.get("CONSUL_HTTP_SSL_VERIFY").is_some() && !self.is_on("CONSUL_HTTP_SSL_VERIFY");
-        let warning = "CONSUL_HTTP_SSL_VERIFY is ignored, because dlock always checks the server's certificate; set CONSUL_CACERT instead";
+        let warning = "CONSUL_HTTP_SSL_VERIFY is ignored, because dlock always checks the server's certificate; set \
+                       CONSUL_CACERT instead";
         is_off.then(|| warning.to_owned())
     }
 }

@@ -47,8 +47,8 @@ impl Harness for Consul {
     }
 
     fn faults(&self) -> &'static [Fault] {
-        // The fault `Garbage` is left out, because invalid values do no harm. `Purge` is left out, because an unused lock has no
-        // keys.
+        // The fault `Garbage` is left out, because invalid values do no harm. `Purge` is left out, because an unused
+        // lock has no keys.
         &[
             Fault::Restart,
             Fault::Leftovers,

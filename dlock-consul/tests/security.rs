@@ -102,7 +102,8 @@ async fn ttl_below_the_minimum_of_the_servers_is_refused_with_advice() {
     guard.release().await.unwrap();
 }
 
-/// The test runs itself in a separate process, with the variables of the `consul` command. Only the proxy can reach the address.
+/// The test runs itself in a separate process, with the variables of the `consul` command. Only the proxy can reach the
+/// address.
 #[tokio::test(flavor = "multi_thread")]
 async fn variables_name_the_server_the_proxy_and_a_token_file_that_may_change() {
     if let (Ok(next), Ok(file)) = (std::env::var("DLOCK_TEST_NEXT_TOKEN"), std::env::var("CONSUL_HTTP_TOKEN_FILE")) {

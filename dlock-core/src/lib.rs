@@ -12,8 +12,8 @@ mod jobs;
 pub mod memory;
 mod moving;
 mod patterns;
-// `backend` documents these two modules. They are hidden only from this crate's rustdoc, because the docs of `dlocks` could not
-// show them otherwise.
+// `backend` documents these two modules. They are hidden only from this crate's rustdoc, because the docs of `dlocks`
+// could not show them otherwise.
 #[cfg_attr(doc, doc(hidden))]
 pub mod record;
 #[cfg_attr(doc, doc(hidden))]
@@ -65,7 +65,8 @@ pub use url::StoreUrl;
 #[doc(hidden)]
 pub use jobs::internal;
 
-/// What only dlock's own crates use. It is no API, and any release may change it, so those crates require exactly this version.
+/// What only dlock's own crates use. It is no API, and any release may change it, so those crates require exactly this
+/// version.
 #[doc(hidden)]
 pub mod __private {
     pub use crate::flow::batcher::{Batchable, Batcher, Batching};

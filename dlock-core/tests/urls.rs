@@ -13,7 +13,8 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use std::sync::LazyLock;
 
-/// A driver that reads every kind of setting, and then fails with an error that repeats the hosts and the path, as servers do.
+/// A driver that reads every kind of setting, and then fails with an error that repeats the hosts and the path, as
+/// servers do.
 fn driver() -> Driver {
     let schemes = &["redis", "rediss", "postgres", "postgresql", "mysql", "nats", "etcd", "zk"];
     let connect = |url: StoreUrl| {

@@ -57,13 +57,14 @@ impl Settings {
         let Some((database, container)) = names.filter(|(database, container)| is_name(database) && is_name(container))
         else {
             return wrong(
-                "a Cosmos DB URL must name one database and one container, with letters, digits, underscores, dots and \
-                 hyphens; write cosmos://account/database/container",
+                "a Cosmos DB URL must name one database and one container, with letters, digits, underscores, dots \
+                 and hyphens; write cosmos://account/database/container",
             );
         };
         let connection = crate::credentials::connection_string(url, dlock_credentials::variable).ok().flatten();
         let endpoint = url.param("endpoint").or_else(|| connection.as_ref()?.get("AccountEndpoint"));
-        // A connection string may name the dedicated gateway, whose cache is not wanted. So use its address only for other clouds.
+        // A connection string may name the dedicated gateway, whose cache is not wanted. So use its address only for
+        // other clouds.
         let endpoint = endpoint.filter(|endpoint| url.param("endpoint").is_some() || !endpoint.contains(".azure.com"));
         let endpoint = endpoint.map(|endpoint| endpoint.trim_end_matches('/').to_owned());
         let endpoint = endpoint.unwrap_or_else(|| format!("https://{}.documents.azure.com", account.name));

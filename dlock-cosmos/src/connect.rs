@@ -28,16 +28,16 @@ use std::sync::Arc;
 /// | a managed identity (virtual machine, App Service, Container Apps); `AZURE_CLIENT_ID` selects one of several | `azure-credentials` | mocks of their services |
 /// | `az login`, `azd auth login` | `azure-credentials` | scripts |
 ///
-/// The client renews credentials in the background, and follows `HTTPS_PROXY` and `NO_PROXY`. The crate `dlock-credentials` describes both.
-/// It also names the Azure logins that are not supported.
+/// The client renews credentials in the background, and follows `HTTPS_PROXY` and `NO_PROXY`. The crate
+/// `dlock-credentials` describes both. It also names the Azure logins that are not supported.
 ///
 /// To list and show locks, the role `Cosmos DB Built-in Data Reader` is enough.
 pub fn driver() -> Driver {
     driver_for(None)
 }
 
-/// Like [`driver`], but with the program's own tokens: see [`CosmosStore::connect_with_tokens`]. A URL with a key keeps that key, so a
-/// move can lead to another account.
+/// Like [`driver`], but with the program's own tokens: see [`CosmosStore::connect_with_tokens`]. A URL with a key keeps
+/// that key, so a move can lead to another account.
 pub fn driver_with<F>(fetch: impl Fn() -> F + Send + Sync + 'static) -> Driver
 where
     F: Future<Output = Result<AccessToken>> + Send + 'static,
@@ -68,22 +68,22 @@ fn driver_for(own: Option<Fetch>) -> Driver {
 }
 
 impl CosmosStore {
-    /// Connects to the container of a `cosmos://` URL. Checks that the service supports conditional writes. Also checks that the
-    /// account has a single write region and uses session consistency or stronger.
+    /// Connects to the container of a `cosmos://` URL. Checks that the service supports conditional writes. Also checks
+    /// that the account has a single write region and uses session consistency or stronger.
     ///
     /// # Cancel safety
     /// Cancel-safe. If the future is dropped, the service may still create the container.
     ///
     /// # Errors
-    /// Fails if the URL is invalid, the service does not reply within `op_timeout`, the credentials are rejected, or the container
-    /// does not exist. With `create=true`, `connect` creates a missing database and container.
+    /// Fails if the URL is invalid, the service does not reply within `op_timeout`, the credentials are rejected, or
+    /// the container does not exist. With `create=true`, `connect` creates a missing database and container.
     pub async fn connect(url: &StoreUrl) -> Result<Self> {
         Ok(Self::open(url, None, url.flag("create")?).await?.0)
     }
 
     /// Like [`CosmosStore::connect`], but with the program's own access tokens for the scope `https://cosmos.azure.com/.default`. A background
-    /// task calls `fetch` before the last token expires, and after the service has rejected it. `fetch` must not block, and reports a failure
-    /// that may pass as [`Unavailable`](dlock_core::ErrorKind::Unavailable).
+    /// task calls `fetch` before the last token expires, and after the service has rejected it. `fetch` must not block,
+    /// and reports a failure that may pass as [`Unavailable`](dlock_core::ErrorKind::Unavailable).
     ///
     /// # Cancel safety
     /// Cancel-safe.
@@ -97,8 +97,8 @@ impl CosmosStore {
         Ok(Self::open(url, Some(Arc::new(move || fetch().boxed())), url.flag("create")?).await?.0)
     }
 
-    /// Creates the database and the container named in a `cosmos://` URL if they don't exist yet. Returns the message that `dlock init`
-    /// prints.
+    /// Creates the database and the container named in a `cosmos://` URL if they don't exist yet. Returns the message
+    /// that `dlock init` prints.
     ///
     /// # Cancel safety
     /// Cancel-safe. If the future is dropped, the service may still create the container.

@@ -97,7 +97,8 @@ impl Container {
         self.clock.now() + self.settings.op_timeout
     }
 
-    /// Sends a request. If it is throttled, or reaches a lagging replica or a former write region, it is retried until `answer_by`.
+    /// Sends a request. If it is throttled, or reaches a lagging replica or a former write region, it is retried until
+    /// `answer_by`.
     ///
     /// # Cancel safety
     /// If the future is dropped or fails, the service may still carry out the request.
@@ -158,8 +159,8 @@ impl Container {
         Ok(reply)
     }
 
-    /// Clears the session tokens if the service lags for longer than [`REPLICA_LAG`]. Such a lag means that writes were lost, for
-    /// example in a failover. The service would refuse all further reads with these tokens.
+    /// Clears the session tokens if the service lags for longer than [`REPLICA_LAG`]. Such a lag means that writes were
+    /// lost, for example in a failover. The service would refuse all further reads with these tokens.
     fn check_replica(&self, call: &Call<'_>, reply: &Reply) {
         let request = (call.method.clone(), call.path.to_owned());
         let mut behind_since = locked(&self.behind_since);
@@ -195,8 +196,8 @@ impl Container {
         Ok((item, read_clock(&reply)))
     }
 
-    /// Writes an item if it still has the ETag `expected`. If `expected` is `None`, the item must not exist yet. Returns `None`
-    /// if this condition was not met.
+    /// Writes an item if it still has the ETag `expected`. If `expected` is `None`, the item must not exist yet.
+    /// Returns `None` if this condition was not met.
     pub(crate) async fn write(
         &self,
         id: &str,
@@ -234,8 +235,8 @@ impl Container {
         }
     }
 
-    /// Lists the items whose ids begin with `prefix`. Returns one page and the position of the next one. `page` is the position of
-    /// the requested page, or `None` for the first page.
+    /// Lists the items whose ids begin with `prefix`. Returns one page and the position of the next one. `page` is the
+    /// position of the requested page, or `None` for the first page.
     pub(crate) async fn list(
         &self,
         prefix: &str,

@@ -23,8 +23,8 @@ const AUTHORITY: &str = "https://login.microsoftonline.com";
 /// The scope that the client requests for its access token.
 const SCOPE: &str = "https://cosmos.azure.com/.default";
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(15);
-const ADVICE: &str = "set AZURE_COSMOS_KEY to a key of the account, or AZURE_TENANT_ID, AZURE_CLIENT_ID and AZURE_CLIENT_SECRET to those \
-                      of an application";
+const ADVICE: &str = "set AZURE_COSMOS_KEY to a key of the account, or AZURE_TENANT_ID, AZURE_CLIENT_ID and \
+                      AZURE_CLIENT_SECRET to those of an application";
 
 impl fmt::Debug for Credentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -43,8 +43,8 @@ pub(crate) fn resource(path: &str) -> (&str, &str) {
     if path.split('/').count() % 2 == 1 { (last, parent) } else { (resource(parent).0, path) }
 }
 
-/// The connection string in the environment, if it belongs to the URL's account or to an emulator. Azure's Service Connector sets the second
-/// variable.
+/// The connection string in the environment, if it belongs to the URL's account or to an emulator. Azure's Service
+/// Connector sets the second variable.
 pub(crate) fn connection_string(
     url: &StoreUrl,
     variable: impl Fn(&str) -> Option<String>,
@@ -89,7 +89,8 @@ impl Credentials {
             return Err(Error::new(
                 ErrorKind::Unauthorized,
                 format!(
-                    "there are no Azure credentials; build with the cargo feature azure-credentials for identities, or {ADVICE}"
+                    "there are no Azure credentials; build with the cargo feature azure-credentials for identities, \
+                     or {ADVICE}"
                 ),
             ));
         };
@@ -110,7 +111,8 @@ impl Credentials {
         tokens.get(answer_by).await
     }
 
-    /// Returns a new access token, after the service has rejected a request that began at `sent`. `None` if the client signs its requests.
+    /// Returns a new access token, after the service has rejected a request that began at `sent`. `None` if the client
+    /// signs its requests.
     pub(crate) async fn replace(&self, sent: Moment, answer_by: Moment) -> Result<Option<String>> {
         let Self::Application(tokens) = self else { return Ok(None) };
         tokens.replace(sent, answer_by).await.map(Some)
@@ -227,8 +229,8 @@ mod tests {
         assert_eq!(credentials("cosmos://:key@shop/jobs/locks", &[]).unwrap_err().kind(), ErrorKind::InvalidConfig);
     }
 
-    /// Uses application credentials to authorize two requests. Returns what the client sent to the token server. The token server
-    /// answers only once.
+    /// Uses application credentials to authorize two requests. Returns what the client sent to the token server. The
+    /// token server answers only once.
     async fn authorize_application(status: &str, body: &str) -> (Credentials, Result<String>, String) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let authority = format!("http://{}", listener.local_addr().unwrap());

@@ -29,8 +29,8 @@ pub(crate) enum Status {
 
 impl Status {
     pub(crate) fn of(reply: &Reply) -> Self {
-        // This header shows that the reply came from the service, not from a proxy. If a proxy answers with status 404, the lock
-        // may still be held.
+        // This header shows that the reply came from the service, not from a proxy. If a proxy answers with status 404,
+        // the lock may still be held.
         let is_from_service = reply.header("x-ms-activity-id").is_some();
         match Self::new(reply.status.as_u16(), reply.header("x-ms-substatus").unwrap_or_default()) {
             Self::Missing if !is_from_service => Self::Unavailable,
@@ -72,9 +72,9 @@ pub(crate) fn refusal(reply: &Reply, settings: &Settings) -> Error {
             (ErrorKind::Unavailable, message.to_owned())
         }
         Status::Unauthorized => {
-            let message = "the service refused the credentials; check the key, the account's firewall, this machine's clock, and that \
-                           the identity has the role Cosmos DB Built-in Data Contributor (az cosmosdb sql role assignment create); \
-                           only a key can create the container";
+            let message = "the service refused the credentials; check the key, the account's firewall, this machine's \
+                           clock, and that the identity has the role Cosmos DB Built-in Data Contributor (az cosmosdb \
+                           sql role assignment create); only a key can create the container";
             (ErrorKind::Unauthorized, message.to_owned())
         }
         Status::Behind | Status::Moved | Status::Unavailable => {

@@ -4,7 +4,8 @@ use dlock_core::record::{ClockReading, Record, Snapshot};
 use dlock_core::{Error, ErrorKind, LockKey, Result};
 use serde_json::{Value, json};
 
-/// Returns the id of a lock's item, such as `jobs=2f7` for the lock `jobs/7`. The service does not allow slashes in ids.
+/// Returns the id of a lock's item, such as `jobs=2f7` for the lock `jobs/7`. The service does not allow slashes in
+/// ids.
 pub(crate) fn id_of(key: &LockKey) -> String {
     key.to_plain_text("")
 }
@@ -22,8 +23,8 @@ pub(crate) fn item(key: &LockKey, record: &Record) -> String {
 /// The item's ETag is the record's version.
 pub(crate) fn snapshot(item: &Value, reading: Option<ClockReading>) -> Result<Snapshot<String>> {
     let (Some(version), Some(record)) = (item["_etag"].as_str(), item["record"].as_str()) else {
-        let message = "the item of this key does not contain a lock; it may be another library's lock, which dlock can't share, so use \
-                       another container, and hold both locks for as long as that library runs";
+        let message = "the item of this key does not contain a lock; it may be another library's lock, which dlock \
+                       can't share, so use another container, and hold both locks for as long as that library runs";
         return Err(Error::new(ErrorKind::Corrupt, message));
     };
     Snapshot::decode(Some((version.to_owned(), record)), reading)

@@ -25,8 +25,8 @@ impl NoteStore for CosmosStore {
     async fn read_note(&self, name: &LockKey) -> Result<Option<Note>> {
         let id = format!("{MARK}{}", id_of(name));
         let answer_by = self.0.default_answer_by();
-        // With session consistency, a replica may lack another client's write. The primary refuses this write, and sends the session
-        // token that the replica must then reach. A client that only looks does without.
+        // With session consistency, a replica may lack another client's write. The primary refuses this write, and
+        // sends the session token that the replica must then reach. A client that only looks does without.
         if self.0.is_checked.load(Ordering::Relaxed) {
             let item = json!({ "id": id }).to_string();
             let refused = self.0.write(&id, Some(NO_VERSION), &item, answer_by).await;

@@ -10,14 +10,14 @@ use dlock_http::http::Method;
 use serde_json::{Value, json};
 use std::sync::atomic::Ordering;
 
-/// The id of the test item. It can't collide with a lock's id, because `=00` encodes a control character, and lock names never
-/// contain those.
+/// The id of the test item. It can't collide with a lock's id, because `=00` encodes a control character, and lock
+/// names never contain those.
 const PROBE: &str = "probe=00";
 /// An ETag that no item can have.
 pub(crate) const NO_VERSION: &str = "\"00000000-0000-0000-0000-000000000000\"";
 
-/// Checks that the account and the container can store locks. If `may_create` is `true`, creates a missing container. Returns
-/// whether the container is new.
+/// Checks that the account and the container can store locks. If `may_create` is `true`, creates a missing container.
+/// Returns whether the container is new.
 pub(crate) async fn prepare(container: &Container, may_create: bool) -> Result<bool> {
     let settings = &container.settings;
     container.credentials.token(container.default_answer_by()).await?;
@@ -77,16 +77,17 @@ pub(crate) async fn check_once(container: &Container, answer_by: Moment) -> Resu
 fn check_account(account: &Value) -> Result<()> {
     let has_several = account["enableMultipleWriteLocations"].as_bool();
     if has_several.ok_or_else(|| unexpected_reply("the account has no write locations"))? {
-        let message = "the account has several write regions, so two clients could hold one lock; use an account with one write \
-                       region";
+        let message = "the account has several write regions, so two clients could hold one lock; use an account with \
+                       one write region";
         return Err(Error::new(ErrorKind::Unsupported, message));
     }
-    // At these levels, the service ignores session tokens. A holder could then read a stale record that does not contain its lease.
+    // At these levels, the service ignores session tokens. A holder could then read a stale record that does not
+    // contain its lease.
     let consistency = account["userConsistencyPolicy"]["defaultConsistencyLevel"].as_str();
     if let Some(level @ ("Eventual" | "ConsistentPrefix")) = consistency {
         let message = format!(
-            "the account has the consistency level {level}, so clients could read outdated locks; set its default consistency to \
-             Session or a stronger level"
+            "the account has the consistency level {level}, so clients could read outdated locks; set its default \
+             consistency to Session or a stronger level"
         );
         return Err(Error::new(ErrorKind::Unsupported, message));
     }
@@ -122,7 +123,8 @@ async fn create(container: &Container) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the service refuses writes whose conditions are not met. Otherwise, two clients could hold the same lock.
+/// Checks that the service refuses writes whose conditions are not met. Otherwise, two clients could hold the same
+/// lock.
 async fn check_conditions(container: &Container, answer_by: Moment) -> Result<()> {
     let item = json!({ "id": PROBE, "purpose": "dlock uses this item to test conditional writes" }).to_string();
     let accepts_write = async |expected| {

@@ -22,17 +22,18 @@ pub type CosmosBackend = RecordBackend<CosmosStore>;
 ///
 /// # Format
 ///
-/// Each lock is one item: `jobs/7` has the id `jobs=2f7`, and its property `record` holds JSON. When it connects, a client also writes the
-/// item `probe=00`. The partition key is `/id`. `dlock init` creates the database and the container, and `container_command` returns an
-/// Azure command for the container. A note, such as a job's history, is an item with the id `note=00NAME` and the property `note`. The item
-/// of an unused lock takes about 400 bytes.
+/// Each lock is one item: `jobs/7` has the id `jobs=2f7`, and its property `record` holds JSON. When it connects, a
+/// client also writes the item `probe=00`. The partition key is `/id`. `dlock init` creates the database and the
+/// container, and `container_command` returns an Azure command for the container. A note, such as a job's history, is
+/// an item with the id `note=00NAME` and the property `note`. The item of an unused lock takes about 400 bytes.
 ///
 /// # Rare failures
 ///
-/// - **If a single partition fails over** (per-partition automatic failover), its locks are unavailable until it moves back, because dlock
-///   writes only to the account's write region.
-/// - **Consistency below `Session`** is refused, because a holder could read an old record and lose its lock. With `Session`, an old record
-///   can only delay a waiter, or make `try_acquire` miss a release. A listing, and a client that only looks, may also show an old note.
+/// - **If a single partition fails over** (per-partition automatic failover), its locks are unavailable until it moves
+///   back, because dlock writes only to the account's write region.
+/// - **Consistency below `Session`** is refused, because a holder could read an old record and lose its lock. With
+///   `Session`, an old record can only delay a waiter, or make `try_acquire` miss a release. A listing, and a client
+///   that only looks, may also show an old note.
 #[derive(Clone, Debug)]
 pub struct CosmosStore(pub(crate) Arc<Container>, pub(crate) Purger);
 

@@ -181,7 +181,8 @@ async fn container_can_be_created_again() {
         None
     });
     locks.inspect("k").await.unwrap();
-    // The server has not received some writes that the client has already seen. The client first waits for the server to catch up.
+    // The server has not received some writes that the client has already seen. The client first waits for the server
+    // to catch up.
     let reads: Vec<bool> = has_session_token.try_iter().collect();
     assert!(matches!(reads[..], [true, true, .., false]), "which reads had a session token: {reads:?}");
     locks.lock("k").try_acquire().await.unwrap().expect("free").release().await.unwrap();

@@ -90,7 +90,8 @@ pub(crate) fn copy_of(own: &Client, settings: &Settings) -> (Client, Requester) 
     for_locks(builder, settings)
 }
 
-/// Creates a client without retries. If a write succeeded but its reply was lost, a retry would fail, and the lock would seem lost.
+/// Creates a client without retries. If a write succeeded but its reply was lost, a retry would fail, and the lock
+/// would seem lost.
 pub(crate) fn for_locks(builder: Builder, settings: &Settings) -> (Client, Requester) {
     let signing_clock = SigningClock::default();
     let timeouts = TimeoutConfig::builder().connect_timeout(CONNECT_TIMEOUT.min(settings.op_timeout)).build();

@@ -17,8 +17,8 @@ use std::sync::Arc;
 /// For a table of another account, write `dynamodb://arn:aws:dynamodb:REGION:ACCOUNT:table/NAME`.
 ///
 /// Like the AWS SDK, the client follows `AWS_ENDPOINT_URL`, `AWS_ENDPOINT_URL_DYNAMODB`, `AWS_USE_FIPS_ENDPOINT` and
-/// `AWS_USE_DUALSTACK_ENDPOINT`. With `aws-credentials`, a profile can select the endpoint too. A compatible server must send the `Date`
-/// header.
+/// `AWS_USE_DUALSTACK_ENDPOINT`. With `aws-credentials`, a profile can select the endpoint too. A compatible server
+/// must send the `Date` header.
 ///
 /// # Logins
 ///
@@ -32,21 +32,24 @@ use std::sync::Arc;
 /// | the role of a container (ECS, EKS Pod Identity) or an instance | `aws-credentials` | mocks of their services |
 /// | the program's own: `driver_with_credentials`, `driver_with` | | the emulator |
 ///
-/// The client renews credentials in the background, and follows `HTTPS_PROXY` and `NO_PROXY`. The crate `dlock-credentials` describes both.
+/// The client renews credentials in the background, and follows `HTTPS_PROXY` and `NO_PROXY`. The crate
+/// `dlock-credentials` describes both.
 ///
-/// A table with your own KMS key needs `kms:Decrypt`. To limit a role to `prefix=billing`, allow `billing/*` in `dynamodb:LeadingKeys`, and
-/// put the prefix into the URL or the `Config`. Such a role can't list locks or jobs, and can't purge.
+/// A table with your own KMS key needs `kms:Decrypt`. To limit a role to `prefix=billing`, allow `billing/*` in
+/// `dynamodb:LeadingKeys`, and put the prefix into the URL or the `Config`. Such a role can't list locks or jobs, and
+/// can't purge.
 pub fn driver() -> Driver {
     driver_for(None)
 }
 
-/// Like [`driver`], but with the program's own client: see [`DynamoStore::connect_with_client`]. A URL with a key keeps that key, so a
-/// move can lead to another account.
+/// Like [`driver`], but with the program's own client: see [`DynamoStore::connect_with_client`]. A URL with a key keeps
+/// that key, so a move can lead to another account.
 pub fn driver_with(client: Client) -> Driver {
     driver_for(Some(Own::Client(client)))
 }
 
-/// Like [`driver`], but with the program's own credentials: see [`DynamoStore::connect_with_credentials`]. A URL with a key keeps that key.
+/// Like [`driver`], but with the program's own credentials: see [`DynamoStore::connect_with_credentials`]. A URL with a
+/// key keeps that key.
 pub fn driver_with_credentials(provider: impl ProvideCredentials + 'static) -> Driver {
     driver_for(Some(Own::Credentials(SharedCredentialsProvider::new(provider))))
 }
@@ -87,14 +90,15 @@ impl DynamoStore {
     /// Cancel-safe. If the future is dropped, the service may still create the table.
     ///
     /// # Errors
-    /// Fails if the URL is invalid or the table does not exist. Also fails if the service rejects the credentials or does not reply within
-    /// `op_timeout`. With `create=true`, `connect` creates the table if it is missing, and waits up to a minute for it to become ready.
+    /// Fails if the URL is invalid or the table does not exist. Also fails if the service rejects the credentials or
+    /// does not reply within `op_timeout`. With `create=true`, `connect` creates the table if it is missing, and
+    /// waits up to a minute for it to become ready.
     pub async fn connect(url: &StoreUrl) -> Result<Self> {
         Ok(Self::open(url, None, false).await?.0)
     }
 
-    /// Like [`DynamoStore::connect`], but with the program's own credentials. A background task asks `provider` five minutes before they
-    /// expire, and after the service has rejected them.
+    /// Like [`DynamoStore::connect`], but with the program's own credentials. A background task asks `provider` five
+    /// minutes before they expire, and after the service has rejected them.
     ///
     /// # Cancel safety
     /// Cancel-safe. If the future is dropped, the service may still create the table.
@@ -105,11 +109,11 @@ impl DynamoStore {
         Ok(Self::open(url, Some(Own::Credentials(SharedCredentialsProvider::new(provider))), false).await?.0)
     }
 
-    /// Like [`DynamoStore::connect`], but with the configuration of the program's own client, except for its retries and time limits. The URL's
-    /// `region` and `endpoint` override the client's.
+    /// Like [`DynamoStore::connect`], but with the configuration of the program's own client, except for its retries
+    /// and time limits. The URL's `region` and `endpoint` override the client's.
     ///
-    /// The SDK fetches such a client's credentials inside a request. If they expire, prefer [`DynamoStore::connect_with_credentials`], because a
-    /// slow fetch can cost a holder its lock.
+    /// The SDK fetches such a client's credentials inside a request. If they expire, prefer
+    /// [`DynamoStore::connect_with_credentials`], because a slow fetch can cost a holder its lock.
     ///
     /// # Cancel safety
     /// Cancel-safe. If the future is dropped, the service may still create the table.

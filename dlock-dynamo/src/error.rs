@@ -120,20 +120,18 @@ pub(crate) fn from_sdk<E: ServiceError>(error: SdkError<E>, was_sent: bool, tabl
     let message = match (kind, code(&error)) {
         (ErrorKind::Unauthorized, "AccessDeniedException") => {
             format!(
-                "these credentials lack a permission; locks need {} on the table {table}, listing needs dynamodb:Scan, \
-                 purge_after also dynamodb:DeleteItem, a table with a KMS key of your own needs kms:Decrypt, \
-                 and a policy with dynamodb:LeadingKeys needs its prefix= in the URL",
+                "these credentials lack a permission; locks need {} on the table {table}, listing needs \
+                 dynamodb:Scan, purge_after also dynamodb:DeleteItem, a table with a KMS key of your own needs \
+                 kms:Decrypt, and a policy with dynamodb:LeadingKeys needs its prefix= in the URL",
                 RIGHTS.join(", ")
             )
         }
         (ErrorKind::Unauthorized, code) if is_skewed(code) => {
             "the service refused the signature; check the secret key and this machine's clock".to_owned()
         }
-        (ErrorKind::Unauthorized, _) => {
-            "there are no credentials, or the service refused them; check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and \
-             AWS_SESSION_TOKEN"
-                .to_owned()
-        }
+        (ErrorKind::Unauthorized, _) => "there are no credentials, or the service refused them; check \
+                                         AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN"
+            .to_owned(),
         (ErrorKind::InvalidConfig, "ResourceNotFoundException") => {
             format!("the table does not exist, or is not active yet; {}", advice(table))
         }
@@ -208,7 +206,8 @@ fn text_of<E: ServiceError>(error: &SdkError<E>) -> String {
     }
 }
 
-/// Returns `Unavailable` if the source of the credentials can't be reached, and `Unauthorized` if there are no credentials.
+/// Returns `Unavailable` if the source of the credentials can't be reached, and `Unauthorized` if there are no
+/// credentials.
 fn credentials_error_kind(error: &(dyn StdError + 'static)) -> ErrorKind {
     causes(error)
         .find_map(|cause| cause.downcast_ref())
@@ -228,8 +227,8 @@ pub(crate) fn no_answer(was_sent: bool) -> Error {
 
 pub(crate) fn corrupt(what: &str) -> Error {
     let message = format!(
-        "the item of this key does not contain a lock: {what}; it may be another library's lock, which dlock can't share, so use \
-         another table, and hold both locks for as long as that library runs"
+        "the item of this key does not contain a lock: {what}; it may be another library's lock, which dlock can't \
+         share, so use another table, and hold both locks for as long as that library runs"
     );
     Error::new(ErrorKind::Corrupt, message)
 }

@@ -1,8 +1,8 @@
 //! Protects items in your own DynamoDB table against reads and writes by a holder that has lost its lock.
 //!
-//! A holder may lose its lock without noticing. The item therefore stores the largest fencing token, and requests with a smaller
-//! token fail. Send the token with reads as well as writes. Otherwise, the previous holder could still write after the new
-//! holder's read, and the new holder would overwrite that write.
+//! A holder may lose its lock without noticing. The item therefore stores the largest fencing token, and requests with
+//! a smaller token fail. Send the token with reads as well as writes. Otherwise, the previous holder could still write
+//! after the new holder's read, and the new holder would overwrite that write.
 //!
 //! [`Fence`] returns the expressions for such requests as text, so it works with every version of the AWS client:
 //!
@@ -18,8 +18,8 @@
 //! assert_eq!(fence.numbers(), [(":dlock_token", "42".to_owned())]);
 //! ```
 //!
-//! Reads must also check the token and store it in the item, but `GetItem` can't do that. So use `UpdateItem` for reads as well. Here
-//! is an example with the Rust client:
+//! Reads must also check the token and store it in the item, but `GetItem` can't do that. So use `UpdateItem` for reads
+//! as well. Here is an example with the Rust client:
 //!
 //! ```text
 //! let update = |expression: String| {
@@ -41,11 +41,11 @@
 //!     .expression_attribute_values(":balance", AttributeValue::N(balance)).send().await?;
 //! ```
 //!
-//! A `ConditionalCheckFailedException` means that a later holder has already stored its larger token in the item. The rejected
-//! request has no effect. `UpdateItem` creates the item if it does not exist.
+//! A `ConditionalCheckFailedException` means that a later holder has already stored its larger token in the item. The
+//! rejected request has no effect. `UpdateItem` creates the item if it does not exist.
 //!
-//! A `PutItem` replaces the whole item, so the new item must contain the token in the same attribute. To combine the fence with
-//! your own condition, write `(yours) AND (fence)`.
+//! A `PutItem` replaces the whole item, so the new item must contain the token in the same attribute. To combine the
+//! fence with your own condition, write `(yours) AND (fence)`.
 
 use dlock_core::FencingToken;
 
@@ -58,14 +58,14 @@ pub struct Fence {
 }
 
 impl Fence {
-    /// Creates the fence for the holder of an exclusive lock. `attribute` is the name of a numeric attribute that is reserved for
-    /// the fencing token.
+    /// Creates the fence for the holder of an exclusive lock. `attribute` is the name of a numeric attribute that is
+    /// reserved for the fencing token.
     pub fn exclusive(attribute: impl Into<String>, token: FencingToken) -> Self {
         Self { attribute: attribute.into(), token, writes: true }
     }
 
-    /// Creates the fence for a holder of a shared lock or a permit. `floor` is the `fence_floor` of the holder's guard. The
-    /// holder's requests succeed until a later exclusive holder accesses the item.
+    /// Creates the fence for a holder of a shared lock or a permit. `floor` is the `fence_floor` of the holder's guard.
+    /// The holder's requests succeed until a later exclusive holder accesses the item.
     pub fn shared(attribute: impl Into<String>, floor: FencingToken) -> Self {
         Self { attribute: attribute.into(), token: floor, writes: false }
     }
@@ -75,8 +75,8 @@ impl Fence {
         "attribute_not_exists(#dlock_fence) OR #dlock_fence <= :dlock_token"
     }
 
-    /// The assignment for the `SET` clause of the `UpdateExpression`. The result is `None` for shared holders, because they do
-    /// not change the fence.
+    /// The assignment for the `SET` clause of the `UpdateExpression`. The result is `None` for shared holders, because
+    /// they do not change the fence.
     pub fn assignment(&self) -> Option<&'static str> {
         self.writes.then_some("#dlock_fence = :dlock_token")
     }

@@ -14,7 +14,8 @@ pub(crate) type Item = HashMap<String, AttributeValue>;
 /// The version of the record: 64 random bits in hexadecimal, new for each write (rule E2).
 pub(crate) const VERSION: &str = "version";
 pub(crate) const RECORD: &str = "record";
-/// No client has written the item after this time. Each write replaces the whole item, so a client that lacks this attribute removes it.
+/// No client has written the item after this time. Each write replaces the whole item, so a client that lacks this
+/// attribute removes it.
 pub(crate) const WRITTEN: &str = "written";
 /// The end of a note's key. Unicode reserves U+FDD0 for a program's internal use, so no text contains it.
 pub(crate) const NOTE_MARK: &str = "\u{fdd0}dlock note";

@@ -1,4 +1,5 @@
-//! Notes. Earlier releases can't list a table that has other items than locks, so a note's item also has the record of a free lock.
+//! Notes. Earlier releases can't list a table that has other items than locks, so a note's item also has the record of
+//! a free lock.
 
 use crate::item::{Item, NOTE_MARK, VERSION, text, to_item};
 use crate::schema::KEY;

@@ -17,7 +17,8 @@ use std::time::Duration;
 impl Purge for DynamoStore {
     fn scan_unused(&self, prefix: &str, unused_for: Duration) -> BoxStream<'static, Result<(LockKey, Snapshot<u64>)>> {
         let this = self.clone();
-        // An item's time is ahead by a margin. A purge asks for an hour or more, and keeps all of it. Shorter times keep their share.
+        // An item's time is ahead by a margin. A purge asks for an hour or more, and keeps all of it. Shorter times
+        // keep their share.
         let share = (unused_for.as_secs_f64() / Purger::MIN_UNUSED.as_secs_f64()).min(1.0);
         let waived = (CLOCK_DOUBT - Duration::from_secs(1)).mul_f64(1.0 - share);
         let locks = self.items(prefix).try_filter(|(item, _)| ready(!is_note(item)));
@@ -30,7 +31,8 @@ impl Purge for DynamoStore {
                         .is_some_and(|reading| reading.age_of(time - waived) > unused_for)
                         .then_some((key, snapshot)));
                 }
-                // An earlier release wrote the item, so its time starts now. The version stays, because the record does.
+                // An earlier release wrote the item, so its time starts now. The version stays, because the record
+                // does.
                 let with_date = || dated(item.clone(), this.0.requester.latest_time());
                 let reply = this.put(with_date, snapshot.version.map(version_value), this.default_answer_by()).await?;
                 reply.into_met(&this.0.settings.table).map(|_| None)

@@ -19,8 +19,8 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
-/// The local wall clock, corrected using the time in the service's replies. The service rejects signatures whose timestamp is off by
-/// several minutes.
+/// The local wall clock, corrected using the time in the service's replies. The service rejects signatures whose
+/// timestamp is off by several minutes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SigningClock {
     /// How many seconds the service's clock is ahead of the local clock.
@@ -151,7 +151,8 @@ impl Requester {
         self.signing_clock.now() + CLOCK_DOUBT
     }
 
-    /// Like [`Requester::send`], but also repeats the request after a server error. Use it only for requests that are safe to repeat.
+    /// Like [`Requester::send`], but also repeats the request after a server error. Use it only for requests that are
+    /// safe to repeat.
     pub(crate) async fn repeat<T, E, F>(
         &self,
         answer_by: Moment,
@@ -204,7 +205,8 @@ impl Requester {
                 return self.send_once(answer_by, &send).await;
             }
             if is_skewed(reply.code()) && self.signing_clock.ahead() != ahead {
-                // The request was signed with the wrong time. The reply contained the correct time, so sign the request again.
+                // The request was signed with the wrong time. The reply contained the correct time, so sign the request
+                // again.
                 return self.send_once(answer_by, &send).await;
             }
             Ok(reply)

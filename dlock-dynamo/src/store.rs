@@ -25,14 +25,15 @@ pub type DynamoBackend = RecordBackend<DynamoStore>;
 ///
 /// # Format
 ///
-/// Each lock is one item. The partition key is the string `lock_key`, and there is no sort key. `dlock init` creates the table, and
-/// `table_command` returns the same as an AWS command. The attributes `holders`, `token` and `expires` are only for display.
+/// Each lock is one item. The partition key is the string `lock_key`, and there is no sort key. `dlock init` creates
+/// the table, and `table_command` returns the same as an AWS command. The attributes `holders`, `token` and `expires`
+/// are only for display.
 ///
-/// A note, such as a job's history, is an item whose key ends in U+FDD0 and `dlock note`. Its text is in the attribute `note`, next to the
-/// record of a free lock. dlock refuses a lock with such a key.
+/// A note, such as a job's history, is an item whose key ends in U+FDD0 and `dlock note`. Its text is in the attribute
+/// `note`, next to the record of a free lock. dlock refuses a lock with such a key.
 ///
-/// For `purge_after`, the attribute `written` has the time of the last write, plus two minutes. An item without it counts as written when a
-/// purge first sees it.
+/// For `purge_after`, the attribute `written` has the time of the last write, plus two minutes. An item without it
+/// counts as written when a purge first sees it.
 #[derive(Clone, Debug)]
 pub struct DynamoStore(pub(crate) Arc<StoreInner>, pub(crate) Purger);
 
@@ -154,8 +155,8 @@ impl RecordStore for DynamoStore {
         {
             let present = match failed.item() {
                 Some(item) => from_item(Some(item), reply.reading)?,
-                // The service does not always return the item, so fetch it with a separate read. If this read fails, dlock-core
-                // reads the record again.
+                // The service does not always return the item, so fetch it with a separate read. If this read fails,
+                // dlock-core reads the record again.
                 None => match self.read(&change.key, change.answer_by).await {
                     Ok(present) => present,
                     Err(_) => return Ok(SwapOutcome::Conflict(None)),

@@ -17,7 +17,8 @@ use std::time::Duration;
 const NO_LOCK: &str = "\u{1}";
 const CREATION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Checks the table. With `create=true`, creates the table if it is missing. Returns `true` if the table has just been created.
+/// Checks the table. With `create=true`, creates the table if it is missing. Returns `true` if the table has just been
+/// created.
 pub(crate) async fn prepare(client: &Client, requester: &Requester, settings: &Settings) -> Result<bool> {
     let now = requester.clock.now();
     let mut found = probe(client, requester, settings, now + settings.op_timeout).await?;
@@ -41,8 +42,8 @@ pub(crate) async fn prepare(client: &Client, requester: &Requester, settings: &S
     Ok(is_new)
 }
 
-/// Refuses a global table whose regions accept writes independently, unless the URL names the region. Clients with the same URL in two
-/// regions would both get the lock.
+/// Refuses a global table whose regions accept writes independently, unless the URL names the region. Clients with the
+/// same URL in two regions would both get the lock.
 async fn check_replicas(client: &Client, requester: &Requester, settings: &Settings) -> Result<()> {
     if settings.region.is_some() {
         return Ok(());
@@ -64,13 +65,14 @@ async fn check_replicas(client: &Client, requester: &Requester, settings: &Setti
         return Ok(());
     }
     Err(Error::invalid_config(format!(
-        "the table {:?} is an eventually consistent global table, so clients in two regions could hold one lock; add the same region= to \
-         the URL of every client",
+        "the table {:?} is an eventually consistent global table, so clients in two regions could hold one lock; add \
+         the same region= to the URL of every client",
         settings.table
     )))
 }
 
-/// Tests whether the table can be read, using a key that can't belong to a lock. This request needs no additional permission.
+/// Tests whether the table can be read, using a key that can't belong to a lock. This request needs no additional
+/// permission.
 async fn probe(
     client: &Client,
     requester: &Requester,

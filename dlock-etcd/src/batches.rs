@@ -1,7 +1,7 @@
 //! [`Batches`]: the additions of entries that gather share one transaction, and so do the deletions (rule Q3).
 //!
-//! A shared transaction has the conditions of all its changes. Nested transactions would fail one by one, but older servers don't check
-//! the user's permissions for them.
+//! A shared transaction has the conditions of all its changes. Nested transactions would fail one by one, but older
+//! servers don't check the user's permissions for them.
 
 use crate::error::{classify, from_etcd, is_lease_gone, is_too_many_operations};
 use crate::requests::{Requests, revision};
@@ -84,7 +84,8 @@ impl Batchable<Transactions> for EntryChange {
     /// The error concerns only this change.
     type Reply = Result<Applied, EtcdError>;
 
-    /// A connection carries any number of transactions at once. Over a long line, a longer wait would only add to the round trip.
+    /// A connection carries any number of transactions at once. Over a long line, a longer wait would only add to the
+    /// round trip.
     const LONGEST_PATIENCE: Duration = Duration::from_millis(5);
 
     /// `dlock-core` drops a call that takes too long.

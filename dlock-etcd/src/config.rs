@@ -16,7 +16,8 @@ pub(crate) struct Settings {
 
 pub(crate) const PORT: u16 = 2379;
 const PREFIX: &str = "dlock/";
-/// How long a connection may be silent before the client pings the server. By default, a server accepts at most one ping per 5 s.
+/// How long a connection may be silent before the client pings the server. By default, a server accepts at most one
+/// ping per 5 s.
 const PING: Duration = Duration::from_secs(10);
 /// How long the client waits for the reply to a ping before it replaces the connection.
 const PONG: Duration = Duration::from_secs(5);

@@ -24,8 +24,8 @@ pub(crate) struct Members {
 
 /// The client talks to one member at a time. The driver would spread the requests over all, also over one that hangs.
 ///
-/// A firewall may drop a connection without notifying either end. The etcd client would not notice until a ping times out, so dlock
-/// replaces the client before then.
+/// A firewall may drop a connection without notifying either end. The etcd client would not notice until a ping times
+/// out, so dlock replaces the client before then.
 pub(crate) struct Connection {
     members: Arc<Members>,
     credentials: Mutex<Tried>,
@@ -173,10 +173,11 @@ impl Connection {
         let _ = self.current.subscribe().wait_for(|current| current.created != client.created).await;
     }
 
-    /// Waits for the reply to a request. Returns `None` if the client leaves the member first, which may still carry out the request.
+    /// Waits for the reply to a request. Returns `None` if the client leaves the member first, which may still carry
+    /// out the request.
     ///
-    /// A caller gives up by dropping this future. If the server has been silent for at least `max_silence` by then, the etcd client is
-    /// replaced.
+    /// A caller gives up by dropping this future. If the server has been silent for at least `max_silence` by then, the
+    /// etcd client is replaced.
     pub(crate) async fn answer<T>(
         self: &Arc<Self>,
         max_silence: Duration,
@@ -195,7 +196,8 @@ impl Connection {
         Some(answer)
     }
 
-    /// Replaces the connection if it has answered nothing for `max_silence` since a request was `sent`. That request may still succeed.
+    /// Replaces the connection if it has answered nothing for `max_silence` since a request was `sent`. That request
+    /// may still succeed.
     pub(crate) async fn replace_if_silent(self: &Arc<Self>, sent: Moment, max_silence: Duration) {
         let is_silent = locked(&self.silence).last_answer < sent && self.current.borrow().created < sent;
         if is_silent && self.clock.now().since(sent) >= max_silence.max(SHORTEST) {
@@ -233,8 +235,8 @@ impl Connection {
         self.member() != member
     }
 
-    /// Call this when a request has failed. If the files of the password or the certificates have changed, replaces the client. Returns
-    /// whether a retry may use other credentials than a request that was sent at `sent`.
+    /// Call this when a request has failed. If the files of the password or the certificates have changed, replaces the
+    /// client. Returns whether a retry may use other credentials than a request that was sent at `sent`.
     pub(crate) fn reload(self: &Arc<Self>, sent: Moment) -> bool {
         let Ok(latest) = self.members.login.read() else { return false };
         let (has_changed, was_refused) = {

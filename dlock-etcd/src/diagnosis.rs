@@ -11,8 +11,8 @@ const QUOTA: i64 = 2 << 30;
 /// With a history of more revisions than this, the server evidently does not compact it.
 const LONG_HISTORY: i64 = 100_000;
 /// Each read of a lock's queue passes its deleted entries, until a compaction removes them.
-const BUSY_KEYS: &str = "a lock slows down with each hold since the last compaction, so for more than five holds a second, \
-                         use --auto-compaction-retention=30s";
+const BUSY_KEYS: &str = "a lock slows down with each hold since the last compaction, so for more than five holds a \
+                         second, use --auto-compaction-retention=30s";
 
 pub(crate) async fn diagnose(requests: &Requests) -> Result<Diagnosis> {
     // Older servers tell their status without a look at the auth token.
@@ -80,7 +80,10 @@ pub(crate) async fn diagnose(requests: &Requests) -> Result<Diagnosis> {
             2 => diagnosis.warn("cluster", "2 members, so locks stop if either is down; add a third"),
             members if members > hosts => diagnosis.unknown(
                 "cluster",
-                format!("{members} members, but the URL names {hosts}, and the others were not tried; list all, unless a proxy chooses"),
+                format!(
+                    "{members} members, but the URL names {hosts}, and the others were not tried; list all, unless a \
+                     proxy chooses"
+                ),
             ),
             members => diagnosis.ok("cluster", format!("{members} members")),
         }

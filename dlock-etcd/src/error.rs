@@ -35,8 +35,8 @@ fn says(error: &EtcdError, text: &str) -> bool {
     matches!(error, EtcdError::GRpcStatus(status) if status.message().contains(text))
 }
 
-/// Whether the client's auth token is of no more use: it has expired, the server has restarted, users or roles have changed, or logins
-/// were turned off.
+/// Whether the client's auth token is of no more use: it has expired, the server has restarted, users or roles have
+/// changed, or logins were turned off.
 pub(crate) fn is_token_refused(error: &EtcdError) -> bool {
     OLD_TOKEN.iter().chain(&["invalid auth token", LOGINS_OFF]).any(|text| says(error, text))
 }
@@ -175,8 +175,8 @@ pub(crate) fn from_etcd(error: EtcdError) -> Error {
     };
     let message = match kind {
         ErrorKind::Unauthorized => {
-            "the server refused the user or the password, or this user lacks a permission; a lock needs to read and write \
-             its own keys and those in .withdrawn/ under its prefix"
+            "the server refused the user or the password, or this user lacks a permission; a lock needs to read and \
+             write its own keys and those in .withdrawn/ under its prefix"
         }
         ErrorKind::InvalidConfig => {
             "the server does not accept the settings in the URL; check the hosts, the user and the TLS parameters"
@@ -194,7 +194,8 @@ pub(crate) fn from_etcd(error: EtcdError) -> Error {
              --auto-compaction-retention=5m"
         }
         ErrorKind::Unavailable if says(&error, LEARNER) => {
-            "the server is a learner, which serves no clients; list the voting members in the URL, or promote the learner"
+            "the server is a learner, which serves no clients; list the voting members in the URL, or promote the \
+             learner"
         }
         ErrorKind::Unavailable => "the server did not answer, or can't serve requests now",
         _ => "the server answered with an error",

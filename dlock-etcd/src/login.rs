@@ -58,8 +58,8 @@ impl User {
         self.is_refused.load(Ordering::Relaxed)
     }
 
-    /// Gives the client and its clones a new token. If the server needs no login, they go on without one. So a URL can get its
-    /// password before logins are turned on.
+    /// Gives the client and its clones a new token. If the server needs no login, they go on without one. So a URL can
+    /// get its password before logins are turned on.
     pub(crate) async fn log_in(self: &Arc<Self>, client: &Client, answer_by: Moment) -> Result<()> {
         let this = Arc::downgrade(self);
         let credentials = (self.name.clone(), self.password.clone());

@@ -10,8 +10,8 @@ use etcd_client::{Compare, CompareOp, GetOptions, Txn, TxnOp};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-/// No lock has such a folder, because `%no` is not an escape. Without the slash, a client with a shorter URL prefix would take the note
-/// for a holder.
+/// No lock has such a folder, because `%no` is not an escape. Without the slash, a client with a shorter URL prefix
+/// would take the note for a holder.
 const SUFFIX: &str = "%note/text";
 
 #[derive(Clone)]

@@ -24,8 +24,8 @@ impl Requests {
         self.answer_within(self.op_timeout * 3 / 4, request).await
     }
 
-    /// Waits for the reply to a request, and replaces outdated credentials. A server that is silent for `max_silence` gets a new
-    /// connection.
+    /// Waits for the reply to a request, and replaces outdated credentials. A server that is silent for `max_silence`
+    /// gets a new connection.
     pub(crate) async fn answer_within<T, F>(
         &self,
         max_silence: Duration,
@@ -67,7 +67,8 @@ impl Requests {
             Err(error) if needs_login(&error) => error,
             answer => return answer,
         };
-        // A server that many clients log in to after its restart is slow. A new connection would only cost it another login.
+        // A server that many clients log in to after its restart is slow. A new connection would only cost it another
+        // login.
         self.connection.record_answer();
         // Another refused login would only delay the new password, if the file has one by now.
         if user.is_refused() && self.connection.reload(sent) {

@@ -21,8 +21,8 @@ pub struct EtcdSession {
     pub(crate) stream: tokio::sync::Mutex<Option<(usize, KeepAlives)>>,
     /// When the newest keep-alive was sent on that stream.
     pub(crate) stream_used: std::sync::Mutex<dlock_core::Moment>,
-    /// The latest revision of the session's marker key, or zero if the key does not exist. Each cancelled acquisition rewrites this
-    /// key. The server refuses late requests that contain an older revision (rule R3).
+    /// The latest revision of the session's marker key, or zero if the key does not exist. Each cancelled acquisition
+    /// rewrites this key. The server refuses late requests that contain an older revision (rule R3).
     pub(crate) mark: AtomicI64,
     /// The keys that the lease had at the last clean-up, which comes once per TTL.
     pub(crate) listed: watch::Sender<HashSet<Vec<u8>>>,
@@ -34,7 +34,8 @@ impl EtcdSession {
         format!("{:x}", self.lease)
     }
 
-    /// Sends a keep-alive, and returns the stream for the next one. Opens a new stream if `stream` has broken since the last keep-alive.
+    /// Sends a keep-alive, and returns the stream for the next one. Opens a new stream if `stream` has broken since the
+    /// last keep-alive.
     pub(crate) async fn keep_alive(
         &self,
         mut client: Client,

@@ -34,7 +34,8 @@ struct Watch {
     keys: Vec<String>,
     /// Receives the revision at which the watch began.
     began: Option<oneshot::Sender<i64>>,
-    /// Receives the revision that has deleted only the first key. It is dropped after any other change, and when the stream breaks.
+    /// Receives the revision that has deleted only the first key. It is dropped after any other change, and when the
+    /// stream breaks.
     changed: oneshot::Sender<i64>,
 }
 
@@ -44,8 +45,8 @@ const FIRST_NUMBER: i64 = 1;
 /// The reconnect backoff is reset if a stream has stayed open for longer than this.
 const WORKING: Duration = Duration::from_secs(1);
 
-/// [`Watches::poll_early`] polls this many milliseconds after the client requests a watch. A waiter that gets the lock before the first
-/// poll sends no extra request.
+/// [`Watches::poll_early`] polls this many milliseconds after the client requests a watch. A waiter that gets the lock
+/// before the first poll sends no extra request.
 const EARLY_POLLS: [u64; 3] = [40, 60, 80];
 
 impl Watches {
@@ -56,8 +57,9 @@ impl Watches {
         Self { connection, op_timeout, commands, last_id: AtomicI64::new(0) }
     }
 
-    /// Returns the watch's start revision and a future. The future resolves when one of the keys is deleted or moved, or the stream breaks.
-    /// If the first change has deleted the first key and no other, the future returns its revision.
+    /// Returns the watch's start revision and a future. The future resolves when one of the keys is deleted or moved,
+    /// or the stream breaks. If the first change has deleted the first key and no other, the future returns its
+    /// revision.
     pub(crate) async fn watch(&self, keys: Vec<String>) -> Result<(i64, BoxFuture<'static, Option<i64>>)> {
         let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
         let (began, revision) = oneshot::channel();
@@ -76,10 +78,11 @@ impl Watches {
         Ok((revision, changed.boxed()))
     }
 
-    /// Checks a few times during the next 100 ms whether the keys still exist. The future resolves only if one of them is gone.
+    /// Checks a few times during the next 100 ms whether the keys still exist. The future resolves only if one of them
+    /// is gone.
     ///
-    /// If a write happens while an older etcd server sets up a watch, the server delays the watch's first events by up to 100 ms
-    /// (<https://github.com/etcd-io/etcd/pull/20229>). One check is not enough, because the release may come just after it.
+    /// If a write happens while an older etcd server sets up a watch, the server delays the watch's first events by up
+    /// to 100 ms (<https://github.com/etcd-io/etcd/pull/20229>). One check is not enough, because the release may come just after it.
     pub(crate) fn poll_early(&self, keys: &[String], clock: Clock) -> impl Future<Output = ()> + use<> {
         let connection = self.connection.clone();
         let all_exist: Vec<_> = keys.iter().map(|key| Compare::version(key.as_str(), CompareOp::Greater, 0)).collect();
@@ -123,7 +126,8 @@ async fn run(requests: Requests, mut commands: mpsc::UnboundedReceiver<Command>)
         }
         let opened = clock.now();
         if let Err(error) = serve(connection, *op_timeout, first, &mut commands).await {
-            // A server names a refused auth token only in a text, and older ones not at all. A read replaces the token if necessary.
+            // A server names a refused auth token only in a text, and older ones not at all. A read replaces the token
+            // if necessary.
             if is_refusal(&error) {
                 clock.timeout_at(clock.now() + *op_timeout, requests.probe()).await;
             }
@@ -162,8 +166,8 @@ async fn serve(
         let opened = clock.timeout_at(clock.now() + op_timeout, open).await.transpose()?.flatten();
         let (stream, created) =
             opened.ok_or_else(|| EtcdError::WatchError("the server did not open the stream in time".into()))?;
-        // A server takes a watch's number from the request, but `etcd grpc-proxy` counts the watches of a stream from zero. So the
-        // client counts on from the first number.
+        // A server takes a watch's number from the request, but `etcd grpc-proxy` counts the watches of a stream from
+        // zero. So the client counts on from the first number.
         let mut last_number = created.watch_id();
         let mut numbers = HashMap::from([(first.id, last_number)]);
         let watched = Mutex::new(HashMap::from([(last_number, first)]));

@@ -43,8 +43,8 @@ impl Harness for Etcd {
     }
 
     fn faults(&self) -> &'static [Fault] {
-        // The `Garbage` fault is omitted because it relies on writing invalid queue entries. In etcd, any key in a lock's folder
-        // is a valid entry.
+        // The `Garbage` fault is omitted because it relies on writing invalid queue entries. In etcd, any key in a
+        // lock's folder is a valid entry.
         &[
             Fault::Restart,
             Fault::Purge,

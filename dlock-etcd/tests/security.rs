@@ -110,8 +110,8 @@ async fn idle_holder_keeps_its_lock_when_a_user_is_added() {
     let locks = connect(&server.url().replace("etcd://", "etcd://app:hunter2@")).await.unwrap();
     let guard = locks.lock("k").ttl(Duration::from_secs(5)).acquire().await.unwrap();
     let mut until = guard.valid_until();
-    // Add the user once the holder is idle, but before the first renewal. After that renewal, the session's clean-up would come in time
-    // to replace the token.
+    // Add the user once the holder is idle, but before the first renewal. After that renewal, the session's clean-up
+    // would come in time to replace the token.
     tokio::time::sleep(Duration::from_millis(500)).await;
     server.ctl(&["--user", "root:hunter1", "user", "add", "other:x"]);
     for _ in 0..2 {

@@ -35,7 +35,8 @@ impl<T> Answer<T> {
     }
 }
 
-/// Reads the service's clock from a timestamp that the service took between `sent` and `received`, or up to `age` before.
+/// Reads the service's clock from a timestamp that the service took between `sent` and `received`, or up to `age`
+/// before.
 pub(crate) fn clock_reading(time: &str, age: Duration, sent: Moment, received: Moment) -> Option<ClockReading> {
     let since_1970 = humantime::parse_rfc3339(time).ok()?.duration_since(UNIX_EPOCH).ok()?;
     let micros = u64::try_from(since_1970.as_micros()).ok()?;
@@ -75,8 +76,8 @@ impl Service {
         retry_throttled(&self.clock, answer_by, is_throttled, || self.call_once(method, body, answer_by)).await
     }
 
-    /// Like [`Service::call`], but does not retry a throttled call. If the service rejects the token, the call is retried once with a new
-    /// token.
+    /// Like [`Service::call`], but does not retry a throttled call. If the service rejects the token, the call is
+    /// retried once with a new token.
     pub(crate) async fn call_once<T: DeserializeOwned>(
         &self,
         method: &str,

@@ -16,8 +16,8 @@ use std::sync::atomic::AtomicBool;
 ///
 /// # Logins
 ///
-/// The client reads the file in the parameter `credentials` or in `GOOGLE_APPLICATION_CREDENTIALS`, and then that of `gcloud`. Without a
-/// file, it asks Google Cloud's metadata server.
+/// The client reads the file in the parameter `credentials` or in `GOOGLE_APPLICATION_CREDENTIALS`, and then that of
+/// `gcloud`. Without a file, it asks Google Cloud's metadata server.
 ///
 /// | login | needs the feature | tested against |
 /// |---|---|---|
@@ -28,13 +28,14 @@ use std::sync::atomic::AtomicBool;
 /// | `gcloud auth application-default login` | `google-credentials` | its file, and a mock of the token service |
 /// | the program's own tokens: `driver_with` | | the simulated server |
 ///
-/// The client renews credentials in the background, and follows `HTTPS_PROXY` and `NO_PROXY`. The crate `dlock-credentials` describes both.
+/// The client renews credentials in the background, and follows `HTTPS_PROXY` and `NO_PROXY`. The crate
+/// `dlock-credentials` describes both.
 pub fn driver() -> Driver {
     driver_for(None)
 }
 
-/// Like [`driver`], but with the program's own tokens: see [`FirestoreStore::connect_with_tokens`]. A URL with `credentials` keeps those, so a
-/// move can lead to another account.
+/// Like [`driver`], but with the program's own tokens: see [`FirestoreStore::connect_with_tokens`]. A URL with
+/// `credentials` keeps those, so a move can lead to another account.
 pub fn driver_with<F>(fetch: impl Fn() -> F + Send + Sync + 'static) -> Driver
 where
     F: Future<Output = Result<AccessToken>> + Send + 'static,
@@ -65,21 +66,22 @@ fn driver_for(own: Option<Fetch>) -> Driver {
 }
 
 impl FirestoreStore {
-    /// Connects to the collection named in a `firestore://` URL, and checks that the service supports conditional writes.
+    /// Connects to the collection named in a `firestore://` URL, and checks that the service supports conditional
+    /// writes.
     ///
     /// # Cancel safety
     /// Cancel-safe.
     ///
     /// # Errors
-    /// Fails if the URL is invalid or the database does not exist. Also fails if the service rejects the credentials or does not reply
-    /// within `op_timeout`.
+    /// Fails if the URL is invalid or the database does not exist. Also fails if the service rejects the credentials or
+    /// does not reply within `op_timeout`.
     pub async fn connect(url: &StoreUrl) -> Result<Self> {
         Self::open(url, None).await
     }
 
-    /// Like [`FirestoreStore::connect`], but with the program's own OAuth 2.0 access tokens. A background task calls `fetch` before the last
-    /// token expires, and after the service has rejected it. `fetch` must not block, and reports a failure that may pass as
-    /// [`ErrorKind::Unavailable`].
+    /// Like [`FirestoreStore::connect`], but with the program's own OAuth 2.0 access tokens. A background task calls
+    /// `fetch` before the last token expires, and after the service has rejected it. `fetch` must not block, and
+    /// reports a failure that may pass as [`ErrorKind::Unavailable`].
     ///
     /// # Cancel safety
     /// Cancel-safe.
@@ -102,7 +104,8 @@ impl FirestoreStore {
             Self(Arc::new(StoreInner { service, settings, is_checked: AtomicBool::new(false) }), Purger::default());
         store.0.service.tokens.get(store.default_answer_by()).await?;
         let answer_by = store.default_answer_by();
-        // This read fails if the database is missing. Writes return the same error for a missing database and a missing document.
+        // This read fails if the database is missing. Writes return the same error for a missing database and a missing
+        // document.
         let name = store.probe_name();
         store.0.service.pauses.repeat(answer_by, || store.get(&name, answer_by)).await?;
         if url.is_read_only() {

@@ -6,8 +6,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 pub(crate) const RECORD: &str = "record";
-/// A field with 64 random bits, new for each write. The document's update time serves as the record's version. Without this field,
-/// rewriting the same content would not change that time.
+/// A field with 64 random bits, new for each write. The document's update time serves as the record's version. Without
+/// this field, rewriting the same content would not change that time.
 const WRITE_ID: &str = "write_id";
 /// The prefix of test document ids. Lock ids never contain spaces.
 pub(crate) const PROBE: &str = "dlock probe";
@@ -74,8 +74,9 @@ impl Document {
     /// The document's update time is the record's version.
     pub(crate) fn to_snapshot(&self, reading: Option<ClockReading>) -> Result<Snapshot<String>> {
         let Some(record) = self.text(RECORD) else {
-            let message = "the document of this key does not contain a lock; it may be another library's lock, which dlock can't share, so use \
-                 another collection, and hold both locks for as long as that library runs";
+            let message = "the document of this key does not contain a lock; it may be another library's lock, which \
+                           dlock can't share, so use another collection, and hold both locks for as long as that \
+                           library runs";
             return Err(Error::new(ErrorKind::Corrupt, message));
         };
         Snapshot::decode(Some((self.update_time.clone(), record)), reading)
@@ -86,8 +87,8 @@ fn write_id(id: u64) -> String {
     format!("{id:016x}")
 }
 
-/// Returns the body of a `commit` that writes a text into a field. `expected` is the document's current update time, or `None` if the
-/// document must not exist yet.
+/// Returns the body of a `commit` that writes a text into a field. `expected` is the document's current update time, or
+/// `None` if the document must not exist yet.
 pub(crate) fn commit(name: &str, expected: Option<&str>, id: u64, field: &str, text: &str) -> Value {
     let condition = match expected {
         None => json!({ "exists": false }),
@@ -113,10 +114,12 @@ pub(crate) fn key_of(id: &str) -> Option<LockKey> {
     LockKey::from_segment(segment.as_deref().unwrap_or(id)).filter(|key| id_of(key) == id)
 }
 
-/// Returns the first document id to scan when listing locks with this prefix. An empty id stands for the start of the collection.
+/// Returns the first document id to scan when listing locks with this prefix. An empty id stands for the start of the
+/// collection.
 pub(crate) fn first_id(prefix: &str) -> String {
     let id = LockKey::new(prefix).map(|prefix| prefix.to_segment()).unwrap_or_default();
-    // Some ids end with `%5F` instead of `_`. `%5F` sorts before `_`, so a search that starts at `_` would miss those ids.
+    // Some ids end with `%5F` instead of `_`. `%5F` sorts before `_`, so a search that starts at `_` would miss those
+    // ids.
     id.trim_end_matches('_').to_owned()
 }
 

@@ -33,8 +33,8 @@ struct Status {
 impl Refusal {
     pub(crate) fn new(reply: &Reply) -> Self {
         let code = reply.status.as_u16();
-        // Firestore replies to `batchGet` and `runQuery` with a list. If such a request fails, the error is the only element of
-        // this list.
+        // Firestore replies to `batchGet` and `runQuery` with a list. If such a request fails, the error is the only
+        // element of this list.
         let body = serde_json::from_slice::<[Body; 1]>(&reply.body).map(|[body]| body);
         match body.or_else(|_| serde_json::from_slice::<Body>(&reply.body)) {
             Ok(Body { error: Status { status, message, details } }) => {
@@ -85,20 +85,22 @@ impl Refusal {
         let (kind, effect) = self.classify();
         let message = match (&*self.status, kind) {
             _ if self.is_throttled() => {
-                "the service throttles the lock's document or the project; use fewer clients per lock, or check the quota"
+                "the service throttles the lock's document or the project; use fewer clients per lock, or check the \
+                 quota"
             }
             ("PERMISSION_DENIED", _) if self.message.contains("serviceusage.services.use") => {
                 "these credentials may not use their quota project; grant roles/serviceusage.serviceUsageConsumer on it"
             }
             ("PERMISSION_DENIED", _) => {
-                "these credentials may not use the database; locks need the role roles/datastore.user, or roles/datastore.viewer to list them"
+                "these credentials may not use the database; locks need the role roles/datastore.user, or \
+                 roles/datastore.viewer to list them"
             }
             (_, ErrorKind::Unauthorized) => {
                 "the service refused the credentials; check the credentials file and this machine's clock"
             }
             (_, ErrorKind::InvalidConfig) => {
-                "the database does not exist, or is not in native mode; create it with: gcloud firestore databases create \
-                 --location=REGION"
+                "the database does not exist, or is not in native mode; create it with: gcloud firestore databases \
+                 create --location=REGION"
             }
             (_, ErrorKind::Unavailable) => "the service can't serve requests now",
             _ => "the service answered with an error",

@@ -9,7 +9,8 @@ use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
 use std::future::ready;
 
-/// The start of a note's id. No lock's id has a space. The `~` sorts the notes behind the locks, so that a listing reads no locks.
+/// The start of a note's id. No lock's id has a space. The `~` sorts the notes behind the locks, so that a listing
+/// reads no locks.
 const MARK: &str = "~note ";
 const NOTE: &str = "note";
 

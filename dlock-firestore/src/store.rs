@@ -27,14 +27,14 @@ pub type FirestoreBackend = RecordBackend<FirestoreStore>;
 ///
 /// # Format
 ///
-/// Each lock is one document, whose id is the lock's name and whose field `record` holds JSON. When it connects, a client also writes a
-/// document such as `dlock probe 3f`. A note, such as a job's history, is a document with the id `~note NAME` and the field `note`. The
-/// document of an unused lock takes about 200 bytes.
+/// Each lock is one document, whose id is the lock's name and whose field `record` holds JSON. When it connects, a
+/// client also writes a document such as `dlock probe 3f`. A note, such as a job's history, is a document with the id
+/// `~note NAME` and the field `note`. The document of an unused lock takes about 200 bytes.
 ///
 /// # Tests on the service
 ///
-/// `cargo test -p dlock-firestore --test service` tests the server in `DLOCK_TEST_FIRESTORE_URL`. The real service also needs
-/// `DLOCK_TEST_FIRESTORE_TOKEN`.
+/// `cargo test -p dlock-firestore --test service` tests the server in `DLOCK_TEST_FIRESTORE_URL`. The real service also
+/// needs `DLOCK_TEST_FIRESTORE_TOKEN`.
 #[derive(Clone, Debug)]
 pub struct FirestoreStore(pub(crate) Arc<StoreInner>, pub(crate) Purger);
 
@@ -47,8 +47,8 @@ pub(crate) struct StoreInner {
 }
 
 const PAGE: usize = 300;
-/// An update time that no document can have. To check that the service supports conditional writes, dlock attempts a write with this
-/// update time as its precondition. The service must refuse this write.
+/// An update time that no document can have. To check that the service supports conditional writes, dlock attempts a
+/// write with this update time as its precondition. The service must refuse this write.
 const NO_VERSION: &str = "2001-01-01T00:00:00Z";
 
 impl FirestoreStore {
@@ -66,14 +66,15 @@ impl FirestoreStore {
         Ok(())
     }
 
-    /// Checks that the service refuses writes whose conditions are not met. Otherwise, two clients could hold the same lock.
+    /// Checks that the service refuses writes whose conditions are not met. Otherwise, two clients could hold the same
+    /// lock.
     async fn check_conditions(&self, answer_by: Moment) -> Result<()> {
         let name = self.probe_name();
         let creates_twice =
             self.accepts_write(&name, None, answer_by).await? && self.accepts_write(&name, None, answer_by).await?;
         if creates_twice || self.accepts_write(&name, Some(NO_VERSION), answer_by).await? {
-            let message = "the server ignores the conditions of writes, so two clients could hold one lock; use Firestore itself, or \
-                           Google's emulator";
+            let message = "the server ignores the conditions of writes, so two clients could hold one lock; use \
+                           Firestore itself, or Google's emulator";
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
         Ok(())
@@ -141,8 +142,8 @@ impl FirestoreStore {
         pages.try_flatten().boxed()
     }
 
-    /// Returns one page of documents in the order of their ids. The page starts at `id`, or after `id` if `is_included` is
-    /// `false`.
+    /// Returns one page of documents in the order of their ids. The page starts at `id`, or after `id` if `is_included`
+    /// is `false`.
     async fn page(&self, (id, is_included): (&str, bool)) -> Result<Answer<Vec<Listed>>> {
         let mut query = json!({
             "from": [{ "collectionId": self.0.settings.collection }],
@@ -217,8 +218,8 @@ impl RecordStore for FirestoreStore {
         if !refusal.is_conflict() {
             return Err(refusal.into_error());
         }
-        // The reply does not contain the document, so fetch it with a separate read. If this read fails, dlock-core reads the
-        // record again.
+        // The reply does not contain the document, so fetch it with a separate read. If this read fails, dlock-core
+        // reads the record again.
         let Ok((found, reading)) = self.get(&name, change.answer_by).await else {
             return Ok(SwapOutcome::Conflict(None));
         };

@@ -1,7 +1,7 @@
 //! Checks that the test server in `testing/fixtures/firestore-server` behaves like Firestore.
 //!
-//! To send the same requests to the real service, set `DLOCK_TEST_FIRESTORE_URL` to `firestore://PROJECT/locks`. Also set
-//! `DLOCK_TEST_FIRESTORE_TOKEN` to the output of `gcloud auth print-access-token`. For Google's emulator, add
+//! To send the same requests to the real service, set `DLOCK_TEST_FIRESTORE_URL` to `firestore://PROJECT/locks`. Also
+//! set `DLOCK_TEST_FIRESTORE_TOKEN` to the output of `gcloud auth print-access-token`. For Google's emulator, add
 //! `?endpoint=http://localhost:8080` to the URL. The emulator needs no token.
 #![allow(clippy::unwrap_used)]
 
@@ -98,7 +98,8 @@ async fn conditions_are_honoured() {
     let second = service.commit(&[service.update("a", "2", &at(&first))]).await;
     assert_ne!(first, second);
     service.refuse(&[service.update("a", "3", &at(&first))], &["FAILED_PRECONDITION"]).await;
-    // A no-op write does not change the document's update time. dlock therefore stores a new random value with each write.
+    // A no-op write does not change the document's update time. dlock therefore stores a new random value with each
+    // write.
     service.commit(&[service.update("a", "2", &at(&second))]).await;
     assert_eq!(service.get("a").await["found"]["updateTime"], second, "a write without a change keeps the time");
 

@@ -98,9 +98,9 @@ impl Api {
         self.send(Method::GET, &address, None, answer_by).await
     }
 
-    /// Waits for a version of the Lease `name` that is newer than `since` and matches the label `selector`. Returns `false` if the server
-    /// refuses the watch, or if the watch ends before such a change occurs. Fails if the server does not confirm the watch within
-    /// `limit`.
+    /// Waits for a version of the Lease `name` that is newer than `since` and matches the label `selector`. Returns
+    /// `false` if the server refuses the watch, or if the watch ends before such a change occurs. Fails if the
+    /// server does not confirm the watch within `limit`.
     pub(crate) async fn watch(&self, name: &str, selector: &str, since: &str, limit: Duration) -> Result<bool> {
         let selector = utf8_percent_encode(selector, NON_ALPHANUMERIC);
         let query = format!("fieldSelector=metadata.name%3D{name}&labelSelector={selector}&resourceVersion={since}");
@@ -110,8 +110,8 @@ impl Api {
         let request = self.request(&Method::GET, &address, None, &login)?;
         let mut has_changed = false;
         let is_last = |event: &[u8]| {
-            // The first event ends the watch. All events except `ERROR` report a change. If the server refuses the watch, the
-            // reply is an object without a `type`.
+            // The first event ends the watch. All events except `ERROR` report a change. If the server refuses the
+            // watch, the reply is an object without a `type`.
             let event = serde_json::from_slice::<Value>(event).unwrap_or_default();
             has_changed = event["type"].as_str().is_some_and(|kind| kind != "ERROR");
             true
@@ -120,8 +120,8 @@ impl Api {
         Ok(has_changed)
     }
 
-    /// Reads the body of a reply. Fails if the reply has an error status. `name` identifies the requested Lease. It is empty if the
-    /// request was not for a single Lease.
+    /// Reads the body of a reply. Fails if the reply has an error status. `name` identifies the requested Lease. It is
+    /// empty if the request was not for a single Lease.
     pub(crate) fn read<T: DeserializeOwned>(&self, name: &str, reply: &Reply) -> Result<T> {
         if !reply.status.is_success() {
             let last_write = locked(&self.last_writes).get(name).copied();

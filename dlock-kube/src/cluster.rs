@@ -78,8 +78,8 @@ impl Cluster {
         Ok(HttpClient::with_options(tls.as_ref())?.with_proxy(self.proxy.clone()))
     }
 
-    /// Returns the cluster in which this process runs. Returns `None` unless the process runs in a pod with a service account. Also returns
-    /// `None` if the `KUBECONFIG` variable is set.
+    /// Returns the cluster in which this process runs. Returns `None` unless the process runs in a pod with a service
+    /// account. Also returns `None` if the `KUBECONFIG` variable is set.
     fn of_pod(variable: impl Fn(&str) -> Option<String>, folder: &Path) -> Result<Option<Self>> {
         let token = folder.join("token");
         let Some(name) = variable("KUBERNETES_SERVICE_HOST") else { return Ok(None) };

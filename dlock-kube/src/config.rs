@@ -79,8 +79,8 @@ impl Settings {
                 ));
             }
             (Some(address), None) if address.contains('@') => {
-                let message = "the parameter endpoint can't contain a user or a password; write a token to a file, and \
-                               add token_file=/path/to/file";
+                let message = "the parameter endpoint can't contain a user or a password; write a token to a file, \
+                               and add token_file=/path/to/file";
                 return Err(Error::invalid_config(message));
             }
             (Some(address), None) if address.starts_with("http://") && ca.is_some() => {

@@ -20,8 +20,8 @@ use std::sync::Arc;
 ///
 /// - the API server in the parameter `endpoint`;
 /// - the pod's service account, unless `context` or `KUBECONFIG` is set;
-/// - the files in `KUBECONFIG`, or else `~/.kube/config`, in YAML or JSON. As in `kubectl`, the first file that defines a name wins, and a
-///   relative path starts in the folder of its file.
+/// - the files in `KUBECONFIG`, or else `~/.kube/config`, in YAML or JSON. As in `kubectl`, the first file that defines
+///   a name wins, and a relative path starts in the folder of its file.
 ///
 /// | way to log in | how the client gets new credentials | tested against |
 /// |---|---|---|
@@ -32,8 +32,8 @@ use std::sync::Arc;
 /// | `as`, `as-uid`, `as-groups`, `as-user-extra` | | Kubernetes 1.34 |
 /// | `username` and `password` | As for `token`. | only the header |
 ///
-/// A plugin's first run may take 30 s on top of `op_timeout`. On a terminal, it may ask the user, and take five minutes. Its standard error
-/// is the program's. For other providers, run `kubectl proxy`, and use `kube://?endpoint=http://127.0.0.1:8001`.
+/// A plugin's first run may take 30 s on top of `op_timeout`. On a terminal, it may ask the user, and take five
+/// minutes. Its standard error is the program's. For other providers, run `kubectl proxy`, and use `kube://?endpoint=http://127.0.0.1:8001`.
 ///
 /// The client obeys `proxy-url`, `HTTPS_PROXY`, `NO_PROXY`, `tls-server-name` and `insecure-skip-tls-verify` as
 /// `kubectl` does. It reads a file with the authority again for each connection. Like `kubectl`, it sends no
@@ -54,8 +54,9 @@ impl KubeStore {
     /// Cancel-safe.
     ///
     /// # Errors
-    /// Fails if the URL is invalid or no cluster is found. Also fails if the API server rejects the credentials or does not reply within
-    /// `op_timeout`. The time that a credential plugin needs comes on top: up to 30 s, or five minutes on a terminal.
+    /// Fails if the URL is invalid or no cluster is found. Also fails if the API server rejects the credentials or does
+    /// not reply within `op_timeout`. The time that a credential plugin needs comes on top: up to 30 s, or five
+    /// minutes on a terminal.
     pub async fn connect(url: &StoreUrl) -> Result<Self> {
         let url = &driver().translate(url)?;
         let settings = Settings::read(url)?;

@@ -12,8 +12,8 @@ use std::sync::{Arc, Mutex};
 pub(crate) enum Credentials {
     /// The client has a certificate, or needs no credentials.
     NoToken,
-    /// In a pod, Kubernetes writes a new token to the file before the old one expires. While the file is missing or empty, the last token
-    /// applies.
+    /// In a pod, Kubernetes writes a new token to the file before the old one expires. While the file is missing or
+    /// empty, the last token applies.
     TokenFile { path: PathBuf, last: Mutex<Option<HeaderValue>> },
     /// Credentials that a program issues.
     Renewed(Renewal),

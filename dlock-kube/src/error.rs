@@ -25,8 +25,8 @@ impl fmt::Display for ServerError {
 
 impl std::error::Error for ServerError {}
 
-/// Whether the API server reports that an object does not exist. A proxy can also answer with status 404, for example while the API
-/// server restarts. Such a reply does not mean that the object is gone.
+/// Whether the API server reports that an object does not exist. A proxy can also answer with status 404, for example
+/// while the API server restarts. Such a reply does not mean that the object is gone.
 pub(crate) fn is_not_found(reply: &Reply) -> bool {
     let reason = || serde_json::from_slice::<Status>(&reply.body).map(|status| status.reason);
     reply.status == StatusCode::NOT_FOUND && reason().is_ok_and(|reason| reason == "NotFound")
@@ -44,8 +44,8 @@ pub(crate) fn is_from_server(error: &Error) -> bool {
     std::error::Error::source(error).is_some_and(|source| source.is::<ServerError>())
 }
 
-/// The error for a reply with an error status. `had_access` is `true` if the server accepted a write to the same Lease within the last
-/// few minutes.
+/// The error for a reply with an error status. `had_access` is `true` if the server accepted a write to the same Lease
+/// within the last few minutes.
 pub(crate) fn refusal(reply: &Reply, namespace: &str, had_access: bool) -> Error {
     if reply.status == StatusCode::NOT_FOUND && !is_not_found(reply) {
         let message = "the reply is not from a Kubernetes API server; check the address, and the proxy if there is one";
@@ -64,8 +64,8 @@ pub(crate) fn refusal(reply: &Reply, namespace: &str, had_access: bool) -> Error
 fn cause_of_denial(text: &str) -> Option<(ErrorKind, &'static str)> {
     let has = |phrase| text.contains(phrase);
     Some(if has("exceeded quota") {
-        let message = "the namespace {} has as many Leases as its quota allows; raise count/leases.coordination.k8s.io in its \
-                       ResourceQuota, or delete unused Leases";
+        let message = "the namespace {} has as many Leases as its quota allows; raise \
+                       count/leases.coordination.k8s.io in its ResourceQuota, or delete unused Leases";
         (ErrorKind::Unauthorized, message)
     } else if has("status unknown for quota") {
         (

@@ -1,4 +1,5 @@
-//! Finds, parses and merges the files of a kubeconfig, by the rules of `kubectl`. No error shows a value, except the names of entries.
+//! Finds, parses and merges the files of a kubeconfig, by the rules of `kubectl`. No error shows a value, except the
+//! names of entries.
 
 use crate::yaml_size::{self, MAX_TEXT_MIB, MAX_VALUES};
 use dlock_core::backend::input::read_file;
@@ -91,7 +92,8 @@ impl File {
             Self { path: std::path::absolute(path).unwrap_or_else(|_| path.to_owned()), content: Value::Null };
         if !yaml_size::fits(&source) {
             return Err(file.wrong(&format!(
-                "has more than {MAX_VALUES} values or {MAX_TEXT_MIB} MiB of text, with its aliases written out; split it, or remove aliases"
+                "has more than {MAX_VALUES} values or {MAX_TEXT_MIB} MiB of text, with its aliases written out; split \
+                 it, or remove aliases"
             )));
         }
         // YAML lacks some of JSON's escapes. Only its first document counts.
@@ -203,12 +205,14 @@ mod tests {
 current-context: dev
 contexts:
 - name: dev
-  context: {cluster: c, user: u, namespace: jobs}
+  context: {cluster: c, user: u, namespace: \
+                        jobs}
 clusters:
 - name: other
   cluster: &usual
     server: https://other
-    insecure-skip-tls-verify: no
+    insecure-skip-tls-verify: \
+                        no
     certificate-authority: ca.pem
 - name: c
   cluster:

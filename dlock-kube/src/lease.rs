@@ -3,12 +3,13 @@
 //! An annotation on the Lease contains the lock's record. The `spec` fields describe the lock's holder in the format of
 //! client-go's leader election.
 //!
-//! A program that uses leader election changes only the `spec` fields. So if the `spec` fields name a holder that is not in the record,
-//! another program has taken the lock. Only `holderIdentity` decides this, so that a later release may compute the times differently.
-//! Such a program's times come from its own clock, so dlock takes over only after it has seen no renewal for the Lease's duration.
+//! A program that uses leader election changes only the `spec` fields. So if the `spec` fields name a holder that is
+//! not in the record, another program has taken the lock. Only `holderIdentity` decides this, so that a later release
+//! may compute the times differently. Such a program's times come from its own clock, so dlock takes over only after it
+//! has seen no renewal for the Lease's duration.
 //!
-//! Every cluster has Leases, while a custom resource would have to be installed. A write replaces the whole Lease, because a merge
-//! patch of a large record costs the API server more.
+//! Every cluster has Leases, while a custom resource would have to be installed. A write replaces the whole Lease,
+//! because a merge patch of a large record costs the API server more.
 
 use dlock_core::record::{Change, ClockReading, Entry, Holder, Record, Snapshot, StoreTime};
 use dlock_core::{HolderId, LockKey, Mode, Result};
@@ -19,8 +20,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-/// A Lease object without its `dlock/record` annotation. Each write must send the whole Lease, including the fields that other
-/// programs set.
+/// A Lease object without its `dlock/record` annotation. Each write must send the whole Lease, including the fields
+/// that other programs set.
 #[derive(Clone, Deserialize)]
 #[serde(transparent)]
 pub struct LeaseObject(pub(crate) Arc<Value>);
@@ -54,7 +55,8 @@ pub(crate) fn is_name(text: &str) -> bool {
     text.len() <= 253 && text.split('.').all(is_part)
 }
 
-/// Returns the name of a lock's Lease. If possible, the name is the key itself, so that other programs can use the same Lease.
+/// Returns the name of a lock's Lease. If possible, the name is the key itself, so that other programs can use the same
+/// Lease.
 pub(crate) fn name_of(key: &LockKey) -> String {
     let key = key.as_str();
     if is_name(key) && !key.starts_with(HASHED_PREFIX) {
@@ -102,8 +104,9 @@ impl LeaseObject {
             None => Snapshot::new(Some((self, Record::default())), reading),
         };
         let holders = &mut snapshot.record.holders;
-        // If the `spec` fields name no holder, use the holders in dlock's record. A delayed write from another program may have cleared the
-        // fields. This happens if that program is paused while releasing the Lease, and a dlock client acquires the lock in the meantime.
+        // If the `spec` fields name no holder, use the holders in dlock's record. A delayed write from another program
+        // may have cleared the fields. This happens if that program is paused while releasing the Lease, and a
+        // dlock client acquires the lock in the meantime.
         if let Some(other) = other
             && !holders.iter().any(|holder| other.entry.id.as_str().ends_with(holder.entry.id.as_str()))
         {
@@ -153,8 +156,8 @@ fn other_program(spec: &Value) -> Option<Holder> {
     Some(Holder { entry, token: 0, floor: 0, expires })
 }
 
-/// Returns a label selector that matches only the changes that concern this waiter. Without it, the API server would send every
-/// version of the record to every waiter. A label holds one id, so a grant to several waiters notifies all.
+/// Returns a label selector that matches only the changes that concern this waiter. Without it, the API server would
+/// send every version of the record to every waiter. A label holds one id, so a grant to several waiters notifies all.
 pub(crate) fn selector(waiter: &HolderId) -> String {
     format!("dlock/notify in ({waiter},{ALL})")
 }
@@ -162,8 +165,8 @@ pub(crate) fn selector(waiter: &HolderId) -> String {
 /// Returns the new or updated Lease to send to the server.
 pub(crate) fn lease_for(change: &Change<LeaseObject>) -> Value {
     let mut lease = match &change.expected {
-        // The server refuses the write if the stored Lease has a different `resourceVersion` or `uid`. Without the `uid`, the
-        // write would recreate a deleted Lease.
+        // The server refuses the write if the stored Lease has a different `resourceVersion` or `uid`. Without the
+        // `uid`, the write would recreate a deleted Lease.
         Some(lease) => (*lease.0).clone(),
         None => json!({
             "apiVersion": "coordination.k8s.io/v1",
@@ -176,8 +179,8 @@ pub(crate) fn lease_for(change: &Change<LeaseObject>) -> Value {
     record.holders.retain(is_dlock);
     let is_taken = !change.next.holders.iter().all(is_dlock);
     let notify = match &change.granted[..] {
-        // With this label, the server notifies the first waiter when the other program changes or releases the Lease. If all waiters were
-        // notified, they would all wake up whenever a queue entry is refreshed.
+        // With this label, the server notifies the first waiter when the other program changes or releases the Lease.
+        // If all waiters were notified, they would all wake up whenever a queue entry is refreshed.
         _ if is_taken => change.next.queue.first().map_or("", |waiter| waiter.entry.id.as_str()),
         [] => "",
         [waiter] => waiter.as_str(),
@@ -197,8 +200,8 @@ pub(crate) fn lease_for(change: &Change<LeaseObject>) -> Value {
     lease
 }
 
-/// Describes the lock's holder in the `spec` fields of a Lease. If there are several holders, describes the one whose lease ends
-/// last.
+/// Describes the lock's holder in the `spec` fields of a Lease. If there are several holders, describes the one whose
+/// lease ends last.
 fn describe_holder(spec: &mut Value, record: &Record) {
     let Some(Holder { entry, expires, .. }) = record.holders.iter().max_by_key(|holder| holder.expires) else {
         spec["holderIdentity"] = "".into();

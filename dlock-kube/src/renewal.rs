@@ -37,11 +37,13 @@ struct State {
 
 /// The renewal begins this long before the credentials expire, or after half of their lifetime if that is later.
 const EARLY: Duration = Duration::from_secs(300);
-/// The shortest pause between two runs, while there are credentials. Many plugins repeat a cached token until it has nearly expired.
+/// The shortest pause between two runs, while there are credentials. Many plugins repeat a cached token until it has
+/// nearly expired.
 const PAUSE: Duration = Duration::from_secs(1);
 /// The longest pause after a failed run.
 const RETRY: Duration = Duration::from_secs(10);
-/// How long requests go on with expired credentials, instead of waiting for new ones. API servers allow for clocks that differ.
+/// How long requests go on with expired credentials, instead of waiting for new ones. API servers allow for clocks that
+/// differ.
 const GRACE: Duration = Duration::from_secs(10);
 /// The time limit for a run.
 const LIMIT: Duration = Duration::from_secs(30);
@@ -96,8 +98,8 @@ impl Renewal {
         Self { issuer: Arc::new(issuer), state: watch::Sender::new(state), run: Mutex::default() }
     }
 
-    /// Gets the first credentials. Only this run may read the terminal, which later belongs to the program. If a plugin fails without a
-    /// terminal, it runs once more after a pause, because the service behind it may not be up yet.
+    /// Gets the first credentials. Only this run may read the terminal, which later belongs to the program. If a plugin
+    /// fails without a terminal, it runs once more after a pause, because the service behind it may not be up yet.
     pub(crate) async fn log_in(&self, clock: &Clock, retry_until: Moment) -> Result<()> {
         if self.state.borrow().current.is_some() {
             return Ok(());
@@ -165,8 +167,8 @@ pub(crate) mod tests {
     use serde_json::{Value, json};
     use std::path::Path;
 
-    /// A plugin that prints the tokens `secret1`, `secret2` and so on. Each run prints one token and adds a line to `log`. The
-    /// first run prints its token at once, and each later run takes a second.
+    /// A plugin that prints the tokens `secret1`, `secret2` and so on. Each run prints one token and adds a line to
+    /// `log`. The first run prints its token at once, and each later run takes a second.
     pub(crate) fn plugin(log: &Path) -> Credentials {
         let script = r#"
             echo >> "$0"

@@ -25,23 +25,24 @@ pub type KubeBackend = RecordBackend<KubeStore>;
 ///
 /// # Format
 ///
-/// Each lock is a `Lease` object, with its record in an annotation. `kubectl get leases` shows the holders. If a key such as `invoices/42`
-/// is not a valid name, dlock derives a name from the key and a hash.
+/// Each lock is a `Lease` object, with its record in an annotation. `kubectl get leases` shows the holders. If a key
+/// such as `invoices/42` is not a valid name, dlock derives a name from the key and a hash.
 ///
-/// A note, such as a job's history, is a Lease named `dlock-NAME-HASH.note`, with the label `dlock/note`. The annotations `dlock/note-name`
-/// and `dlock/note` have its name and its text. Do not delete these Leases.
+/// A note, such as a job's history, is a Lease named `dlock-NAME-HASH.note`, with the label `dlock/note`. The
+/// annotations `dlock/note-name` and `dlock/note` have its name and its text. Do not delete these Leases.
 ///
-/// `purge_after` deletes only Leases whose `managedFields` (Kubernetes 1.18 or newer) name no other writer than `dlock`.
+/// `purge_after` deletes only Leases whose `managedFields` (Kubernetes 1.18 or newer) name no other writer than
+/// `dlock`.
 ///
 /// # Other programs' elections
 ///
 /// `dlock ls` lists the elections of client-go too.
 ///
-/// - If their leader crashes, a dlock waiter takes over after it has seen no renewal for `leaseDurationSeconds`. `--try` succeeds only if
-///   the lease expired over an hour ago, so the nodes' clocks must be less than an hour apart.
-/// - A leader that is paused just before its release may clear the holder field after a dlock client got the lock. Until that client's next
-///   renewal, another such program can take the Lease. If that program has released it again by then, the dlock client never learns of the
-///   loss.
+/// - If their leader crashes, a dlock waiter takes over after it has seen no renewal for `leaseDurationSeconds`.
+///   `--try` succeeds only if the lease expired over an hour ago, so the nodes' clocks must be less than an hour apart.
+/// - A leader that is paused just before its release may clear the holder field after a dlock client got the lock.
+///   Until that client's next renewal, another such program can take the Lease. If that program has released it again
+///   by then, the dlock client never learns of the loss.
 #[derive(Clone, Debug)]
 pub struct KubeStore(pub(crate) Arc<StoreInner>, pub(crate) Purger);
 
@@ -63,8 +64,8 @@ struct LeaseList {
 
 /// How far a `Date` header may be off, in addition to being rounded to whole seconds.
 const DATE_DIFFERENCE: Duration = Duration::from_millis(250);
-/// How long the server may take to confirm a watch. After that, the waiter polls once and starts a new watch. Without this limit, the waiter
-/// would notice its grant only when it refreshes its queue entry, up to five seconds later.
+/// How long the server may take to confirm a watch. After that, the waiter polls once and starts a new watch. Without
+/// this limit, the waiter would notice its grant only when it refreshes its queue entry, up to five seconds later.
 const CONFIRM_WATCH: Duration = Duration::from_secs(1);
 
 fn read_clock(reply: &Reply) -> Option<ClockReading> {
@@ -82,7 +83,8 @@ impl KubeStore {
         let is_update = lease["metadata"]["resourceVersion"].as_str().is_some_and(|version| !version.is_empty());
         let reply =
             self.0.api.lease(if is_update { Method::PUT } else { Method::POST }, name, Some(lease), answer_by).await?;
-        // On an update, "not found" means that the Lease was deleted. On a create, it means that the namespace does not exist.
+        // On an update, "not found" means that the Lease was deleted. On a create, it means that the namespace does not
+        // exist.
         if reply.status == StatusCode::CONFLICT || (is_not_found(&reply) && is_update) {
             return Ok(None);
         }
@@ -179,8 +181,8 @@ impl RecordStore for KubeStore {
     async fn diagnose(&self) -> Result<Diagnosis> {
         let mut diagnosis = Diagnosis::default();
         if self.0.api.cluster.is_unverified {
-            let message = "anybody on the network can pose as the API server; replace insecure-skip-tls-verify in the kubeconfig by \
-                           certificate-authority";
+            let message = "anybody on the network can pose as the API server; replace insecure-skip-tls-verify in the \
+                           kubeconfig by certificate-authority";
             diagnosis.warn("certificate", message);
         }
         Ok(diagnosis)

@@ -50,8 +50,8 @@ impl Kube {
         self.gateway.address().map_or_else(|| self.url.clone(), |address| KubeServer::url_at(&address))
     }
 
-    /// Waits until the records with this prefix may be deleted, and returns their number. Tokens are timestamps, so the clock must have
-    /// passed the latest token. Otherwise, the next token could be smaller (rule F1).
+    /// Waits until the records with this prefix may be deleted, and returns their number. Tokens are timestamps, so the
+    /// clock must have passed the latest token. Otherwise, the next token could be smaller (rule F1).
     async fn outwait_tokens(&self, prefix: &str) -> Result<usize> {
         let records: Vec<_> = self.store().await?.scan(prefix).collect().await;
         let last = records.iter().flatten().map(|(_, found)| found.record.last_token).max().unwrap_or_default();
@@ -91,8 +91,8 @@ impl Harness for Kube {
     }
 
     async fn lose_data(&self) -> Result<()> {
-        // `kubectl delete --all` would take minutes, because it sends a request for each Lease. A single request for thousands of
-        // them can exceed the server's time limit.
+        // `kubectl delete --all` would take minutes, because it sends a request for each Lease. A single request for
+        // thousands of them can exceed the server's time limit.
         const AT_ONCE: usize = 200;
         let all = "--raw=/apis/coordination.k8s.io/v1/namespaces/default/leases";
         for _ in 0..self.outwait_tokens("").await? / AT_ONCE {
@@ -168,7 +168,8 @@ impl Harness for Kube {
     }
 
     fn worker_environment(&self) -> Vec<(String, String)> {
-        // Connect without TLS. One worker's clock is an hour behind, so that worker would reject the server's new certificate.
+        // Connect without TLS. One worker's clock is an hour behind, so that worker would reject the server's new
+        // certificate.
         let address = self.with(|server| format!("127.0.0.1:{}", server.port()));
         vec![(URL.into(), KubeServer::url_at(&address))]
     }

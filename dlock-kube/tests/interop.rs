@@ -40,7 +40,8 @@ async fn lease_of_another_program_is_respected() {
     let info = other.inspect("k").await.unwrap();
     assert_eq!(info.holders[0].id.as_str(), "elector");
 
-    // A waiting dlock client leaves the other program's fields unchanged. It gets the lock as soon as that program releases the Lease.
+    // A waiting dlock client leaves the other program's fields unchanged. It gets the lock as soon as that program
+    // releases the Lease.
     write(&server, r#"{"leaseDurationSeconds": 60}"#);
     let waiting = tokio::spawn(locks.lock("k").acquire());
     while locks.inspect("k").await.unwrap().waiters.is_none_or(|waiters| waiters.is_empty()) {

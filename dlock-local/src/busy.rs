@@ -1,4 +1,5 @@
-//! Waits for SQLite's write lock. SQLite's own handler sleeps for at least a millisecond, which is many times as long as a write takes.
+//! Waits for SQLite's write lock. SQLite's own handler sleeps for at least a millisecond, which is many times as long
+//! as a write takes.
 
 use dlock_core::{Clock, Moment};
 use std::cell::Cell;

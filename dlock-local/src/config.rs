@@ -19,7 +19,8 @@ pub(crate) fn read(url: &StoreUrl) -> Result<(PathBuf, Access)> {
     let first = url.path().split('/').next().unwrap_or_default();
     if first.starts_with(['~', '$']) && url.path().contains('/') && !std::path::Path::new(first).exists() {
         return Err(Error::invalid_config(format!(
-            "the folder {first} does not exist, and looks like a variable or a ~ that was not expanded; write the whole path"
+            "the folder {first} does not exist, and looks like a variable or a ~ that was not expanded; write the \
+             whole path"
         )));
     }
     Ok((PathBuf::from(url.path()), if url.is_read_only() { Access::Look } else { access }))

@@ -57,8 +57,8 @@ impl DbThread {
         }
     }
 
-    /// Runs `job` if it can start before the deadline `answer_by`. A job that has started runs to completion, even if the caller no
-    /// longer waits.
+    /// Runs `job` if it can start before the deadline `answer_by`. A job that has started runs to completion, even if
+    /// the caller no longer waits.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         clock: &Clock,
@@ -96,7 +96,8 @@ impl Drop for DbThread {
             return;
         }
         drop(self.jobs.take());
-        // If a job held the last reference to this value, we are on the database thread, and a thread can't join itself.
+        // If a job held the last reference to this value, we are on the database thread, and a thread can't join
+        // itself.
         if let Some(thread) = self.thread.take().filter(|db| db.thread().id() != thread::current().id()) {
             let _ = thread.join();
         }

@@ -1,7 +1,8 @@
 //! [`Doorbell`]: wakes the waiters of other processes.
 //!
-//! A process that has waited for a lock has a socket `wake-<name>` beside its liveness file. A process that grants the lock to a waiter
-//! sends the waiter's id there. The waiter then reads the record, so a lost or forged message only costs time.
+//! A process that has waited for a lock has a socket `wake-<name>` beside its liveness file. A process that grants the
+//! lock to a waiter sends the waiter's id there. The waiter then reads the record, so a lost or forged message only
+//! costs time.
 
 use dlock_core::HolderId;
 use dlock_core::record::WaiterNotifier;
@@ -26,7 +27,8 @@ pub(crate) struct Doorbell {
     _open_folder: Option<File>,
     name: String,
     sender: UnixDatagram,
-    /// Set at the first wait, to `None` if this process can't have a socket. Its thread ends when this reference is gone.
+    /// Set at the first wait, to `None` if this process can't have a socket. Its thread ends when this reference is
+    /// gone.
     listening: OnceLock<Option<Arc<()>>>,
 }
 
@@ -117,7 +119,8 @@ mod tests {
     use dlock_core::{Locks, Moment};
     use std::time::Duration;
 
-    /// A liveness file and a doorbell stand for the other process. The folder's name is too long for the address of a socket.
+    /// A liveness file and a doorbell stand for the other process. The folder's name is too long for the address of a
+    /// socket.
     #[tokio::test]
     async fn a_release_wakes_the_waiter_of_another_process() {
         let top = tempfile::tempdir().unwrap();

@@ -89,7 +89,8 @@ fn busy(path: &Path) -> String {
             format!("{owner} kept {file} locked for too long; if that process is paused, resume it or end it")
         }
         None => format!(
-            "{file} was busy for too long; look for a slow disk, or for a paused process that uses the file, also in other containers"
+            "{file} was busy for too long; look for a slow disk, or for a paused process that uses the file, also in \
+             other containers"
         ),
     }
 }

@@ -45,7 +45,8 @@ pub(crate) fn check(folder: &Path) -> Result<()> {
             return Err(Error::new(
                 ErrorKind::InvalidConfig,
                 format!(
-                    "{} is on {name}, which can't keep a lock file; use a folder on a local disk, or a server such as Redis",
+                    "{} is on {name}, which can't keep a lock file; use a folder on a local disk, or a server such as \
+                     Redis",
                     folder.display()
                 ),
             ));

@@ -1,8 +1,9 @@
 //! Keeps SQLite's connections and the liveness files out of a forked child.
 //!
-//! A child can't use or close a copy of a connection: it lacks the file locks that SQLite remembers, and it may have given the descriptors
-//! to other files. So a `fork` waits until no thread uses a lock file, and closes the connections. The parent opens them again when it
-//! needs them. The child closes the liveness files before `fork` returns, while the descriptors are certainly ours.
+//! A child can't use or close a copy of a connection: it lacks the file locks that SQLite remembers, and it may have
+//! given the descriptors to other files. So a `fork` waits until no thread uses a lock file, and closes the
+//! connections. The parent opens them again when it needs them. The child closes the liveness files before `fork`
+//! returns, while the descriptors are certainly ours.
 
 use crate::database::{Database, Identity};
 use dlock_core::backend::{Process, locked};
@@ -43,7 +44,8 @@ pub(crate) fn watch() -> io::Result<()> {
     static STATUS: OnceLock<i32> = OnceLock::new();
     // The first gate registers a handler too, which is not allowed during a `fork`.
     gate();
-    // SAFETY: The arguments are safe functions with the right signature. In the child, `in_child` only takes a free mutex and closes files.
+    // SAFETY: The arguments are safe functions with the right signature. In the child, `in_child` only takes a free
+    // mutex and closes files.
     #[allow(unsafe_code, reason = "neither the standard library nor rustix offers this call")]
     let register = || unsafe { libc::pthread_atfork(Some(before), Some(in_parent), Some(in_child)) };
     match *STATUS.get_or_init(register) {
@@ -73,7 +75,8 @@ extern "C" fn in_child() {
     }
 }
 
-/// Makes each `fork` wait until `work` has ended. Calls may be nested, but `work` must not wait for another thread to begin one.
+/// Makes each `fork` wait until `work` has ended. Calls may be nested, but `work` must not wait for another thread to
+/// begin one.
 pub(crate) fn without_fork<T>(work: impl FnOnce() -> T) -> T {
     struct Outermost;
     impl Drop for Outermost {

@@ -13,10 +13,11 @@ pub(crate) fn liveness_folder(lock_file: &Path) -> PathBuf {
     beside(&lock_file.canonicalize().unwrap_or_else(|_| lock_file.to_owned()))
 }
 
-/// Older clients look for the folder next to the link. Moves their files into `folder`, and leaves a link to it in their place. A moved
-/// file stays locked.
+/// Older clients look for the folder next to the link. Moves their files into `folder`, and leaves a link to it in
+/// their place. A moved file stays locked.
 ///
-/// If this fails, older clients that use the link still exclude the others. They only wait for the TTL when a holder dies.
+/// If this fails, older clients that use the link still exclude the others. They only wait for the TTL when a holder
+/// dies.
 pub(crate) fn share_with_older_clients(lock_file: &Path, folder: &Path) {
     let older = beside(lock_file);
     if !lock_file.is_symlink() || older.is_symlink() {

@@ -1,14 +1,14 @@
 //! [`LivenessFile`]: shows whether a process on this machine is alive.
 //!
-//! Each process that opens a lock file creates a file in the folder `<lock file>-alive` and keeps it locked. The kernel releases
-//! the file lock when the process ends, so an unlocked file proves that its process is dead. Process ids can't be used for this, because
-//! each container may have its own PID namespace.
+//! Each process that opens a lock file creates a file in the folder `<lock file>-alive` and keeps it locked. The kernel
+//! releases the file lock when the process ends, so an unlocked file proves that its process is dead. Process ids can't
+//! be used for this, because each container may have its own PID namespace.
 //!
-//! When a process runs a command under a lock, it creates another file for the command, such as `<name>.0`. This file stays
-//! locked until the command ends.
+//! When a process runs a command under a lock, it creates another file for the command, such as `<name>.0`. This file
+//! stays locked until the command ends.
 //!
-//! Each process takes an exclusive lock on its own file. To check whether a process is alive, other processes try to get a shared
-//! lock on its file. Several processes can run this check at the same time.
+//! Each process takes an exclusive lock on its own file. To check whether a process is alive, other processes try to
+//! get a shared lock on its file. Several processes can run this check at the same time.
 
 use crate::fork::OwnFile;
 use dlock_core::{Clock, Error, ErrorKind, HolderId, Moment, Result, locked};
@@ -30,7 +30,8 @@ pub(crate) struct LivenessFile {
     file: Option<OwnFile>,
     origin: Origin,
     origin_text: String,
-    /// The number of the next command. The name of the command's liveness file ends with this number, as in `<name>.0`.
+    /// The number of the next command. The name of the command's liveness file ends with this number, as in
+    /// `<name>.0`.
     commands: AtomicU32,
     /// What is known about other processes, and until when.
     recent: Mutex<(Moment, HashMap<String, Liveness>)>,
@@ -45,8 +46,8 @@ struct Origin {
     clock: String,
     /// The name of the process's liveness file.
     file: String,
-    /// The inode of the liveness file. An unlocked file means that the process has ended, unless the file is only a copy. A copy
-    /// has a different inode.
+    /// The inode of the liveness file. An unlocked file means that the process has ended, unless the file is only a
+    /// copy. A copy has a different inode.
     inode: u64,
 }
 
@@ -76,7 +77,8 @@ impl Origin {
 }
 
 impl LivenessFile {
-    /// Creates and locks this process's liveness file. `is_named` checks whether any lock record still refers to a given file.
+    /// Creates and locks this process's liveness file. `is_named` checks whether any lock record still refers to a
+    /// given file.
     pub(crate) fn create(lock_file: &Path, is_named: impl Fn(&str) -> Result<bool>) -> Result<Self> {
         let folder = crate::links::liveness_folder(lock_file);
         let failed = |error: io::Error| {
@@ -132,13 +134,15 @@ impl LivenessFile {
         let _ = self.file.as_ref().map(|file| file.with(|file| file.set_len(1)));
     }
 
-    /// Whether the process of an entry wakes the waiters to which it grants the lock. A parked lock has no process to wait for.
+    /// Whether the process of an entry wakes the waiters to which it grants the lock. A parked lock has no process to
+    /// wait for.
     pub(crate) fn rings(&self, origin: Option<&str>) -> bool {
         let is_announced = |name| std::fs::metadata(self.folder.join(name)).is_ok_and(|file| file.len() > 0);
         self.other_process(origin).is_none_or(is_announced)
     }
 
-    /// Like [`liveness`](Self::liveness), but a death may go unnoticed for [`REMEMBER`]. It saves opening a file for each waiter at each read.
+    /// Like [`liveness`](Self::liveness), but a death may go unnoticed for [`REMEMBER`]. It saves opening a file for
+    /// each waiter at each read.
     pub(crate) fn recent_liveness(&self, origin: Option<&str>) -> Liveness {
         let Some(text) = origin else { return Liveness::Alive };
         let (until, known) = &mut *locked(&self.recent);
@@ -150,7 +154,8 @@ impl LivenessFile {
         known.get(text).copied().unwrap_or_else(|| *known.entry(text.to_owned()).or_insert(self.liveness(origin)))
     }
 
-    /// Returns a file descriptor for a command to inherit. The file stays locked until every copy of the descriptor is closed.
+    /// Returns a file descriptor for a command to inherit. The file stays locked until every copy of the descriptor is
+    /// closed.
     pub(crate) fn for_command(&self) -> io::Result<File> {
         let own = self.file.as_ref().ok_or(io::ErrorKind::PermissionDenied)?;
         let number = self.commands.fetch_add(1, Ordering::Relaxed);
@@ -161,8 +166,8 @@ impl LivenessFile {
                 let _ = std::fs::remove_file(file.path());
             }
         }
-        // If creating the command's liveness file fails, the command shares this process's file instead. Other processes
-        // then treat this process as alive until the command ends.
+        // If creating the command's liveness file fails, the command shares this process's file instead. Other
+        // processes then treat this process as alive until the command ends.
         create_locked(&self.folder, &command_file(&self.origin, number)).or_else(|_| own.with(File::try_clone))
     }
 
@@ -194,7 +199,8 @@ impl LivenessFile {
         }
     }
 
-    /// Returns `false` if the liveness file is missing, because a missing file does not prove that the process has exited.
+    /// Returns `false` if the liveness file is missing, because a missing file does not prove that the process has
+    /// exited.
     fn has_ended(&self, other: &Origin) -> bool {
         let Ok(file) = File::open(self.folder.join(&other.file)) else { return false };
         file.metadata().is_ok_and(|found| found.ino() == other.inode) && file.try_lock_shared().is_ok()
@@ -210,9 +216,9 @@ fn command_files(folder: &Path, origin: &Origin) -> io::Result<impl Iterator<Ite
     Ok(std::fs::read_dir(folder)?.flatten().filter(move |file| file.file_name().to_string_lossy().starts_with(&prefix)))
 }
 
-/// Returns an identifier for the clock that this process uses. On Linux, a clock belongs to a time namespace, so the identifier
-/// is the namespace's name. If the process can't determine its namespace, the function returns `unique`. Other processes then assume
-/// that this process has a different clock.
+/// Returns an identifier for the clock that this process uses. On Linux, a clock belongs to a time namespace, so the
+/// identifier is the namespace's name. If the process can't determine its namespace, the function returns `unique`.
+/// Other processes then assume that this process has a different clock.
 fn clock_name(unique: &str) -> String {
     if let Ok(namespace) = std::fs::read_link("/proc/self/ns/time") {
         return namespace.to_string_lossy().into_owned();
@@ -222,8 +228,8 @@ fn clock_name(unique: &str) -> String {
     if is_single { "single".to_owned() } else { unique.to_owned() }
 }
 
-/// Creates the folder. Only users with write access to the folder may open the files in it. Other users could otherwise lock these
-/// files.
+/// Creates the folder. Only users with write access to the folder may open the files in it. Other users could otherwise
+/// lock these files.
 fn make_folder(folder: &Path) -> io::Result<()> {
     match std::fs::create_dir(folder) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(()),
@@ -254,7 +260,8 @@ fn create_locked(folder: &Path, name: &str) -> io::Result<File> {
     }
 }
 
-/// Removes the liveness files of dead processes, unless a lock record still refers to them. Also removes their doorbells.
+/// Removes the liveness files of dead processes, unless a lock record still refers to them. Also removes their
+/// doorbells.
 fn remove_unused(folder: &Path, is_named: impl Fn(&str) -> Result<bool>) -> Result<()> {
     let Ok(files) = std::fs::read_dir(folder) else { return Ok(()) };
     for found in files.flatten() {

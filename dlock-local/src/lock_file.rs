@@ -19,8 +19,8 @@ use std::time::Duration;
 
 /// How long a read waits for a writer.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
-/// If `dlock run` is killed but its command keeps running, the command still needs the lock. So a client that finds an expired lease
-/// extends it by this amount instead of taking the lock.
+/// If `dlock run` is killed but its command keeps running, the command still needs the lock. So a client that finds an
+/// expired lease extends it by this amount instead of taking the lock.
 const COMMAND_EXTENSION: Duration = Duration::from_millis(100);
 
 /// What a client does with the file.
@@ -84,7 +84,8 @@ impl LockFile {
         })?;
         if identity(&path).is_ok_and(fork::is_inherited) {
             let message = format!(
-                "this process was forked while its parent used {} without the right to write it; allow the parent's user to write the file",
+                "this process was forked while its parent used {} without the right to write it; allow the parent's \
+                 user to write the file",
                 path.display()
             );
             return Err(Error::new(ErrorKind::Unauthorized, message));
@@ -179,8 +180,8 @@ impl LockFile {
         let now = reading.at;
         let in_front = snapshot.record.holders.len() + 1;
         for (index, (entry, end)) in snapshot.record.entries().enumerate() {
-            // A reboot resets the clock to zero, so expiry times from before the reboot may appear to be far in the future.
-            // If an entry expires more than two TTLs from now, it was written before the reboot.
+            // A reboot resets the clock to zero, so expiry times from before the reboot may appear to be far in the
+            // future. If an entry expires more than two TTLs from now, it was written before the reboot.
             let is_from_earlier_boot = end > now + entry.ttl() * 2;
             let origin = entry.origin.as_deref();
             match if index < in_front { self.liveness.liveness(origin) } else { self.liveness.recent_liveness(origin) }

@@ -7,8 +7,8 @@ use std::path::Path;
 /// format](https://www.sqlite.org/walformat.html#the_wal_index_file_locking_protocol)).
 const WRITE_LOCK: u64 = 120;
 
-/// Returns the process that blocks all writes, such as `process 4242 (backup)`. Returns `None` if the process is unknown, for
-/// example because it runs in another container.
+/// Returns the process that blocks all writes, such as `process 4242 (backup)`. Returns `None` if the process is
+/// unknown, for example because it runs in another container.
 ///
 /// `F_GETLK` can't be used, because closing the file afterwards would release the locks that SQLite holds on it.
 pub(crate) fn lock_owner(lock_file: &Path) -> Option<String> {
@@ -21,8 +21,9 @@ pub(crate) fn lock_owner(lock_file: &Path) -> Option<String> {
     Some(format!("process {pid} ({})", program.trim()))
 }
 
-/// Parses a line such as `1: POSIX  ADVISORY  WRITE 4242 08:01:131090 120 120`. Returns the process id if that process holds the write
-/// lock. Ignores the device number (`08:01`), because `stat` and `/proc/locks` disagree about it on btrfs and overlayfs.
+/// Parses a line such as `1: POSIX  ADVISORY  WRITE 4242 08:01:131090 120 120`. Returns the process id if that process
+/// holds the write lock. Ignores the device number (`08:01`), because `stat` and `/proc/locks` disagree about it on
+/// btrfs and overlayfs.
 fn owner_in(line: &str, inode: u64) -> Option<u32> {
     let parts: Vec<_> = line.split_whitespace().collect();
     let &[_, "POSIX", _, _, pid, file, start, end] = parts.as_slice() else { return None };

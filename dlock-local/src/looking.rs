@@ -1,4 +1,5 @@
-//! Reads a lock file for a client that only looks. Such a client leaves no file behind, and needs only the right to read.
+//! Reads a lock file for a client that only looks. Such a client leaves no file behind, and needs only the right to
+//! read.
 
 use crate::error::{JobError, JobResult};
 use crate::{busy, schema};
@@ -11,7 +12,8 @@ use std::path::Path;
 pub(crate) fn run<T>(path: &Path, job: impl FnOnce(&mut Connection) -> JobResult<T>) -> JobResult<T> {
     let modified = || path.metadata().and_then(|file| file.modified()).ok();
     let before = modified();
-    // Without a log, no process uses the file. SQLite would create a log that the file's owner can't write, so read without file locks.
+    // Without a log, no process uses the file. SQLite would create a log that the file's owner can't write, so read
+    // without file locks.
     let is_unlocked = schema::is_write_protected(path) && !schema::log_of(path).exists();
     let result = open(path, is_unlocked).and_then(|mut connection| {
         connection.pragma_update(None, "query_only", true)?;
@@ -32,7 +34,8 @@ fn open(path: &Path, is_unlocked: bool) -> JobResult<Connection> {
             let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI;
             Connection::open_with_flags(format!("file:{}?immutable=1", escaped.concat()), flags)?
         } else {
-            // Only a connection that may write removes the log when it closes. Without the right, SQLite opens the file for reading.
+            // Only a connection that may write removes the log when it closes. Without the right, SQLite opens the file
+            // for reading.
             Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?
         };
         connection.busy_handler(Some(busy::handler))?;

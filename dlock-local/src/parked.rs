@@ -30,8 +30,8 @@ impl Uptime {
         Self { boot, offset: offset.unwrap_or_default() }
     }
 
-    /// The origin `parked BOOT OFFSET START`. `START` is the wall clock's time at which the uptime was zero. Clients that don't know this
-    /// form see no process in it, and trust the expiry time.
+    /// The origin `parked BOOT OFFSET START`. `START` is the wall clock's time at which the uptime was zero. Clients
+    /// that don't know this form see no process in it, and trust the expiry time.
     pub(crate) fn origin(&self, now: &ClockReading) -> String {
         format!("parked {} {} {}", self.boot, self.offset, start(now))
     }
@@ -50,7 +50,8 @@ impl Uptime {
                 } else if is_finished_job(holder) {
                     by_wall
                 } else if !has_ids && in_this_boot <= now.at.0.cast_signed().saturating_add(ttl) {
-                    // A ticket must not end early, however the wall clock was set. This one may be from the present boot.
+                    // A ticket must not end early, however the wall clock was set. This one may be from the present
+                    // boot.
                     in_this_boot
                 } else {
                     // At least the machine's uptime has passed since an earlier boot.
@@ -110,7 +111,8 @@ mod tests {
         Uptime { boot: boot.to_owned(), offset: offset * SECOND.cast_signed() }
     }
 
-    /// Returns the seconds that a reader sees left of a lock that was parked for 100 s, at an uptime of 50 s and the wall time 9,000.
+    /// Returns the seconds that a reader sees left of a lock that was parked for 100 s, at an uptime of 50 s and the
+    /// wall time 9,000.
     fn left(label: &str, writer: Option<Uptime>, reader: &Uptime, now: ClockReading) -> u64 {
         let origin = writer.map(|writer| writer.origin(&reading(50, 9_000)));
         let id = HolderId::random();

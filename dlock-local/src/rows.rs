@@ -28,8 +28,8 @@ pub(crate) fn write(
     }
 }
 
-/// Holds SQLite's write lock only for one or two statements. A process that is paused while it holds this lock blocks all other
-/// processes.
+/// Holds SQLite's write lock only for one or two statements. A process that is paused while it holds this lock blocks
+/// all other processes.
 pub(crate) fn try_write(
     connection: &mut Connection,
     key: &LockKey,
@@ -68,8 +68,8 @@ pub(crate) fn try_write(
     Ok((rows > 0).then_some(SwapOutcome::Written { version: Some(version), reading: None }))
 }
 
-/// Writes a change that leaves the holders as they are, and returns the new version. Nobody loses a lock, so the caller need not decode
-/// the stored record first. `None` if nothing was written.
+/// Writes a change that leaves the holders as they are, and returns the new version. Nobody loses a lock, so the caller
+/// need not decode the stored record first. `None` if nothing was written.
 pub(crate) fn write_queue(connection: &Connection, change: &Change<i64>) -> JobResult<Option<i64>> {
     let Some(expected) = change.expected.filter(|_| change.granted.is_empty() && !change.next.queue.is_empty()) else {
         return Ok(None);
@@ -77,7 +77,8 @@ pub(crate) fn write_queue(connection: &Connection, change: &Change<i64>) -> JobR
     let record = change.next.encode();
     let holders = record.split(r#","queue":["#).next();
     let version = dlock_core::backend::random_id().cast_signed();
-    let sql = "UPDATE locks SET version = ?3, record = ?4 WHERE key = ?1 AND version = ?2 AND substr(record, 1, length(?5)) = ?5";
+    let sql = "UPDATE locks SET version = ?3, record = ?4 WHERE key = ?1 AND version = ?2 AND substr(record, 1, \
+               length(?5)) = ?5";
     let params = params![change.key.as_str(), expected, version, record, holders];
     match connection.prepare_cached(sql)?.execute(params).map_err(JobError::from) {
         // On a full disk, the change is left to `write`.

@@ -20,8 +20,8 @@ const FORMAT: i64 = 1;
 /// How long this process waits for another process that is creating the file.
 pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The disk space that is reserved for the lock file. The same amount is reserved for its write-ahead log. Locks can therefore be
-/// renewed and released even if the disk is full.
+/// The disk space that is reserved for the lock file. The same amount is reserved for its write-ahead log. Locks can
+/// therefore be renewed and released even if the disk is full.
 const RESERVED_SPACE: u64 = 64 * 1024;
 
 pub(crate) fn open(path: &Path) -> JobResult<Connection> {
@@ -66,8 +66,8 @@ fn with_log(connection: Connection, path: &Path) -> JobResult<Connection> {
     connection.execute_batch("PRAGMA synchronous = normal; PRAGMA checkpoint_fullfsync = on")?;
     // This read makes SQLite create the log.
     connection.query_row("SELECT count(*) FROM removed", [], |_| Ok(()))?;
-    // Closing a file releases all of this process's locks on it. This is harmless here, because SQLite does not lock the
-    // write-ahead log.
+    // Closing a file releases all of this process's locks on it. This is harmless here, because SQLite does not lock
+    // the write-ahead log.
     if let Ok(log) = File::options().write(true).open(log_of(path)) {
         reserve_space(&log);
     }
@@ -82,8 +82,8 @@ fn reserve_space(file: &File) {
     let _ = (file, RESERVED_SPACE);
 }
 
-/// Creates the lock file. Only users with write access get read access. Any user who can read a SQLite file can also lock it and block
-/// everyone else.
+/// Creates the lock file. Only users with write access get read access. Any user who can read a SQLite file can also
+/// lock it and block everyone else.
 ///
 /// An existing file must not be opened here, because closing it would release SQLite's file locks.
 fn create(path: &Path) -> io::Result<()> {
@@ -105,7 +105,8 @@ pub(crate) fn create_tables(connection: &Connection) -> rusqlite::Result<()> {
 
 /// Returns `false` for an empty file, and fails for any other file that this version can't use.
 pub(crate) fn has_tables(connection: &Connection, path: &Path) -> JobResult<bool> {
-    let sql = "SELECT application_id, user_version, (SELECT count(*) FROM sqlite_schema) FROM pragma_application_id, pragma_user_version";
+    let sql = "SELECT application_id, user_version, (SELECT count(*) FROM sqlite_schema) FROM pragma_application_id, \
+               pragma_user_version";
     let (application, format, tables): (i64, i64, i64) = connection.query_row(sql, [], |row| row.try_into())?;
     if (application, format, tables) == (0, 0, 0) {
         return Ok(false);
@@ -117,7 +118,8 @@ pub(crate) fn has_tables(connection: &Connection, path: &Path) -> JobResult<bool
         return Err(Error::new(ErrorKind::Corrupt, message).into());
     } else if format > FORMAT {
         let message = format!(
-            "a newer version of dlock created {}, in format {format}; update dlock on this machine, which reads up to format {FORMAT}",
+            "a newer version of dlock created {}, in format {format}; update dlock on this machine, which reads up to \
+             format {FORMAT}",
             path.display()
         );
         return Err(Error::new(ErrorKind::Unsupported, message).into());
@@ -126,7 +128,8 @@ pub(crate) fn has_tables(connection: &Connection, path: &Path) -> JobResult<bool
 }
 
 fn prepare(connection: &mut Connection, path: &Path) -> JobResult<()> {
-    // A client of a busy file might wait long for the write lock. Take it only to create the tables, or to get SQLite's refusal.
+    // A client of a busy file might wait long for the write lock. Take it only to create the tables, or to get SQLite's
+    // refusal.
     if !has_tables(connection, path)? || is_write_protected(path) {
         let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
         if !has_tables(&transaction, path)? {
@@ -134,8 +137,9 @@ fn prepare(connection: &mut Connection, path: &Path) -> JobResult<()> {
         }
         transaction.commit()?;
     }
-    // With a write-ahead log, readers do not wait for the writer. Turn on the write-ahead log last, so that the application id
-    // and the format version are stored in the lock file itself. SQLite does not wait if another process does the same.
+    // With a write-ahead log, readers do not wait for the writer. Turn on the write-ahead log last, so that the
+    // application id and the format version are stored in the lock file itself. SQLite does not wait if another
+    // process does the same.
     let mut tries = 0;
     loop {
         match connection.pragma_update_and_check(None, "journal_mode", "wal", |_| Ok(())) {

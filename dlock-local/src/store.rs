@@ -42,30 +42,34 @@ const LIVENESS_INTERVAL: Duration = Duration::from_millis(100);
 ///
 /// # Files
 ///
-/// The file has one row per lock in use, and the largest token of the removed rows. Each process keeps a file locked in the folder
-/// `<file>-alive` to show that it is alive. A process that has waited also has a socket there, through which others wake it. Without
-/// sockets, a waiter polls every 10 ms.
+/// The file has one row per lock in use, and the largest token of the removed rows. Each process keeps a file locked in
+/// the folder `<file>-alive` to show that it is alive. A process that has waited also has a socket there, through which
+/// others wake it. Without sockets, a waiter polls every 10 ms.
 ///
-/// The records of jobs and moves are notes: rows of the table `notes (name, text)`, which the first note creates. A power failure loses no
-/// note, because these writes wait for the disk.
+/// The records of jobs and moves are notes: rows of the table `notes (name, text)`, which the first note creates. A
+/// power failure loses no note, because these writes wait for the disk.
 ///
-/// dlock does not change the permissions of an existing file. A command that only looks, such as `dlock ls`, needs only the right to read.
-/// It takes a missing file for an empty one, and does not create it. A user who can't read the folder `<file>-alive` sees each holder until
-/// its lease expires.
+/// dlock does not change the permissions of an existing file. A command that only looks, such as `dlock ls`, needs only
+/// the right to read. It takes a missing file for an empty one, and does not create it. A user who can't read the
+/// folder `<file>-alive` sees each holder until its lease expires.
 ///
 /// # Forks
 ///
-/// A process may fork while it holds or takes locks. Each child connects for itself. The parent's locks stay the parent's, and end with it.
+/// A process may fork while it holds or takes locks. Each child connects for itself. The parent's locks stay the
+/// parent's, and end with it.
 ///
-/// - `fork` waits for the parent's current access to the file, which can take seconds if a paused process blocks the file.
+/// - `fork` waits for the parent's current access to the file, which can take seconds if a paused process blocks the
+///   file.
 /// - No other thread may be using SQLite outside dlock at that moment, or the child may hang when it connects.
-/// - A child may close all its descriptors, as a daemon does. But if tokio has the feature `signal` or `process`, it keeps one of them for
-///   the whole process. Such a child then needs a runtime without I/O, and can't use `own_thread` or a blocking client.
+/// - A child may close all its descriptors, as a daemon does. But if tokio has the feature `signal` or `process`, it
+///   keeps one of them for the whole process. Such a child then needs a runtime without I/O, and can't use `own_thread`
+///   or a blocking client.
 ///
 /// # Reboots and pauses
 ///
-/// - **After a reboot**, a finished job ends at its time by the wall clock. A ticket also lasts until the machine has been up for the
-///   ticket's time, because the wall clock may be wrong. `dlock release` or `dlock break` ends it sooner.
+/// - **After a reboot**, a finished job ends at its time by the wall clock. A ticket also lasts until the machine has
+///   been up for the ticket's time, because the wall clock may be wrong. `dlock release` or `dlock break` ends it
+///   sooner.
 /// - **A paused process in its own time namespace** may keep its lock for one more TTL.
 #[derive(Clone, Debug)]
 pub struct LocalStore {
@@ -106,8 +110,8 @@ impl LocalStore {
     /// Cancel-safe.
     ///
     /// # Errors
-    /// - [`InvalidConfig`](ErrorKind::InvalidConfig): the path is a folder, or the file's folder is missing or on a network file
-    ///   system.
+    /// - [`InvalidConfig`](ErrorKind::InvalidConfig): the path is a folder, or the file's folder is missing or on a
+    ///   network file system.
     /// - [`Unauthorized`](ErrorKind::Unauthorized): this user is not allowed to write to the file or its folder.
     /// - [`Corrupt`](ErrorKind::Corrupt): the file belongs to another program.
     /// - [`Unsupported`](ErrorKind::Unsupported): a newer version of dlock created the file.
@@ -122,7 +126,8 @@ impl LocalStore {
         Ok(Self { notes: Notes(file.clone()), file })
     }
 
-    /// Returns a number that changes when another process writes to the file. All waiters of this process share one poll.
+    /// Returns a number that changes when another process writes to the file. All waiters of this process share one
+    /// poll.
     async fn data_version(&self) -> Result<i64> {
         let now = self.file.clock.now();
         {
@@ -199,8 +204,9 @@ impl RecordStore for LocalStore {
         let swap = move |shared: &LockFile, connection: &mut Connection| {
             let Change { key, expected, next, .. } = &change;
             if expected.is_none() {
-                // The lock is probably free, so try to create its record without reading first. If another connection is writing to the
-                // database, don't wait for it yet, because the read below may show that no write is needed.
+                // The lock is probably free, so try to create its record without reading first. If another connection
+                // is writing to the database, don't wait for it yet, because the read below may show
+                // that no write is needed.
                 busy::wait_until(Moment::MIN);
                 if let Ok(Some(written)) = try_write(connection, key, None, next) {
                     return Ok(written);
@@ -212,7 +218,8 @@ impl RecordStore for LocalStore {
             }
             let mut present = Snapshot::decode(read_row(connection, key)?, None)?;
             if present.version == *expected {
-                // If `dlock run` was killed but its command is still running, extend the command's lease and reject the change.
+                // If `dlock run` was killed but its command is still running, extend the command's lease and reject the
+                // change.
                 if shared.extend_for_commands(&mut present.record) {
                     write(connection, key, *expected, &present.record)?;
                 } else if let Some(written) = write(connection, key, *expected, next)? {

@@ -7,8 +7,8 @@ pub(crate) static TABLE: StoreTable = StoreTable::new("local", &["local"], PathK
     .advice(advice)
     .parameters(&[Parameter::setting("sync", SYNC).default("`normal`")]);
 
-const SYNC: &str = "With `full`, each write waits for the disk. With `normal`, only the records of jobs and moves do, because a power \
-    failure ends all leases anyway.";
+const SYNC: &str = "With `full`, each write waits for the disk. With `normal`, only the records of jobs and moves do, \
+                    because a power failure ends all leases anyway.";
 
 fn advice(text: &str) -> Option<&'static str> {
     let is_file = text.starts_with(['/', '.', '~']) || matches!(text.split(':').next()?, "file" | "sqlite" | "sqlite3");

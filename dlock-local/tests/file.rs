@@ -151,8 +151,8 @@ async fn locks_from_before_a_reboot_are_free() {
     let folder = TempDir::new().unwrap();
     let path = folder.path().join("locks.db");
     let locks = locks(&path).await;
-    // After a reboot, the liveness files are not locked. The clock restarts at zero, so old leases seem to expire far in the
-    // future.
+    // After a reboot, the liveness files are not locked. The clock restarts at zero, so old leases seem to expire far
+    // in the future.
     let name = "0123456789abcdef0123456789abcdef";
     let liveness_file = folder.path().join("locks.db-alive").join(name);
     std::fs::write(&liveness_file, "").unwrap();

@@ -1,7 +1,8 @@
 //! Writes the documents of many locks with one command, for which a majority confirms once.
 //!
-//! The reply only counts the documents that it has met, but names each statement that inserts or fails. So a replacement that meets
-//! another version fails. That takes the server as long as many writes, so only locks without waiters share a command.
+//! The reply only counts the documents that it has met, but names each statement that inserts or fails. So a
+//! replacement that meets another version fails. That takes the server as long as many writes, so only locks without
+//! waiters share a command.
 
 use crate::collection::{Collection, new_id};
 use crate::error::{DUPLICATE_KEY, FAILED_CONVERSION, failed_statements, strange_reply};
@@ -14,8 +15,8 @@ pub(crate) fn suits(change: &Change<String>) -> bool {
     change.next.queue.is_empty() && change.next.holders.len() <= 1
 }
 
-/// `more` returns the fields that a document has besides its record. Returns the new versions, and `None` for each change that was not
-/// written.
+/// `more` returns the fields that a document has besides its record. Returns the new versions, and `None` for each
+/// change that was not written.
 pub(crate) async fn swap(
     collection: &Collection,
     changes: &[&Change<String>],
@@ -54,8 +55,8 @@ fn index_of(statement: &Document) -> Option<usize> {
     usize::try_from(statement.get_i32("index").ok()?).ok()
 }
 
-/// If no document matches, the server makes one from the query, which has no text. A new record replaces only that one. For any other
-/// record, the pipeline then fails.
+/// If no document matches, the server makes one from the query, which has no text. A new record replaces only that one.
+/// For any other record, the pipeline then fails.
 fn statement(field: &str, change: &Change<String>, version: &str, mut fields: Document) -> Document {
     let key = change.key.as_str();
     fields.extend(doc! { "_id": key, "v": version, field: change.next.encode() });

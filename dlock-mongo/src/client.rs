@@ -40,7 +40,8 @@ impl OwnClient {
         Ok(Self { client, options, secret, topology })
     }
 
-    /// Makes a client with new connections, and with the present content of the password file. `code` is that of the server's refusal.
+    /// Makes a client with new connections, and with the present content of the password file. `code` is that of the
+    /// server's refusal.
     pub(crate) fn successor(&self, code: Option<i32>) -> Result<Self> {
         let mut options = self.options.clone();
         if self.lacks_api_version(code) {
@@ -59,8 +60,8 @@ impl OwnClient {
         Self::start(options, self.secret.clone())
     }
 
-    /// Whether a server has asked for an API version, in a refusal with this `code` or in a handshake. The client names none before
-    /// that, because other servers refuse one.
+    /// Whether a server has asked for an API version, in a refusal with this `code` or in a handshake. The client names
+    /// none before that, because other servers refuse one.
     pub(crate) fn lacks_api_version(&self, code: Option<i32>) -> bool {
         let is_asked_in_handshake = |topology: &TopologyDescription| {
             let servers = topology.servers();
@@ -116,7 +117,8 @@ impl OwnClient {
             "the replica set names its members by addresses that this machine can't reach; make them reachable, or add \
              directConnection=true"
         } else if was_hung_up_on {
-            "the server closed the connection; check that it is MongoDB, and whether it needs tls=true, tls=false or cert="
+            "the server closed the connection; check that it is MongoDB, and whether it needs tls=true, tls=false or \
+             cert="
         } else {
             "no server can be reached; check the hosts and the ports"
         };

@@ -2,9 +2,9 @@
 //!
 //! A document is `{_id: key, v: random version, at: time of the write, FIELD: text}`.
 //!
-//! A request that changes nothing may get a stale document from a primary that is cut off. So a read, and a swap that meets another
-//! version, leave a random mark in the field `seen`. A majority must confirm that write, so its document is current (rule E4).
-//! [`Marks`] keeps such writes rare.
+//! A request that changes nothing may get a stale document from a primary that is cut off. So a read, and a swap that
+//! meets another version, leave a random mark in the field `seen`. A majority must confirm that write, so its document
+//! is current (rule E4). [`Marks`] keeps such writes rare.
 
 use crate::deployment::{Deployment, Reply};
 use crate::error::{DUPLICATE_KEY, Failure, NOT_AUTHORIZED, strange_reply};
@@ -66,8 +66,9 @@ impl Collection {
 
     /// Reads a document and the server's time.
     ///
-    /// While the client has marks left, the read is a write that keeps the text, because a linearizable query takes up to 100 ms on a
-    /// replica set of one or two members. On a standalone server, that write changes nothing, and a query could return a document that is not in the journal yet.
+    /// While the client has marks left, the read is a write that keeps the text, because a linearizable query takes up
+    /// to 100 ms on a replica set of one or two members. On a standalone server, that write changes nothing, and a
+    /// query could return a document that is not in the journal yet.
     pub(crate) async fn get(&self, key: &LockKey, answer_by: Moment) -> Result<(Option<Stored>, ClockReading)> {
         let is_standalone = self.deployment.is_standalone();
         if !self.is_read_only && (is_standalone || self.marks.take_for_read(key)) {
@@ -116,7 +117,8 @@ impl Collection {
         let Some(result) = reply.documents()?.next() else { return Ok(None) };
         if !result.get_bool("compares_bytes").map_err(|_| strange_reply())? {
             return Err(Error::invalid_config(format!(
-                "the collection {} has a collation, so different keys could name one document; name a new collection with collection=",
+                "the collection {} has a collation, so different keys could name one document; name a new collection \
+                 with collection=",
                 self.namespace()
             )));
         }
@@ -148,8 +150,8 @@ impl Collection {
         Ok(swapped)
     }
 
-    /// Replaces the document of a key if `change` expects its version, and marks it otherwise. Returns the document afterwards, if dlock
-    /// has one for this key and the reply is current.
+    /// Replaces the document of a key if `change` expects its version, and marks it otherwise. Returns the document
+    /// afterwards, if dlock has one for this key and the reply is current.
     async fn modify(
         &self,
         key: &LockKey,
@@ -204,13 +206,14 @@ impl Collection {
         Ok(reply.body.get_i32("n").map_err(|_| strange_reply())?.unsigned_abs().into())
     }
 
-    /// Reads the documents under `prefix` that match `filter`. Each page is a request of its own, so no cursor stays on the server.
+    /// Reads the documents under `prefix` that match `filter`. Each page is a request of its own, so no cursor stays on
+    /// the server.
     pub(crate) fn scan(&self, prefix: &str, filter: Document) -> BoxStream<'static, Result<Scanned>> {
         self.scan_with(prefix, filter, Bson::Int32(1))
     }
 
-    /// Reads the documents under `prefix` for which the expression `condition` is true. The others come without their text. With a
-    /// filter that no index serves, a single page could take longer than its time limit.
+    /// Reads the documents under `prefix` for which the expression `condition` is true. The others come without their
+    /// text. With a filter that no index serves, a single page could take longer than its time limit.
     pub(crate) fn scan_where(&self, prefix: &str, condition: Document) -> BoxStream<'static, Result<Scanned>> {
         let text = doc! { "$cond": [condition, format!("${}", self.field), "$$REMOVE"] };
         self.scan_with(prefix, Document::new(), text.into())
@@ -232,7 +235,8 @@ impl Collection {
         pages.map_ok(|page| stream::iter(page).map(Ok)).try_flatten().boxed()
     }
 
-    /// Returns a page and the start of the next one. A short page need not be the last, because a reply has at most 16 MB.
+    /// Returns a page and the start of the next one. A short page need not be the last, because a reply has at most 16
+    /// MB.
     async fn page(&self, filter: Document, text: Bson) -> Result<Option<(Vec<Scanned>, Document)>> {
         let command = doc! {
             "find": &self.name,
@@ -260,8 +264,8 @@ impl Collection {
     fn decode(&self, document: &Document) -> Result<Stored> {
         let (Ok(version), Ok(text)) = (document.get_str("v"), document.get_str(self.field)) else {
             let message = format!(
-                "the collection {} has another program's document under this name, such as a lock of ShedLock, which dlock can't share; \
-                 use another collection, and hold both locks for as long as that program runs",
+                "the collection {} has another program's document under this name, such as a lock of ShedLock, which \
+                 dlock can't share; use another collection, and hold both locks for as long as that program runs",
                 self.namespace()
             );
             return Err(Error::new(ErrorKind::Corrupt, message));
@@ -275,7 +279,8 @@ impl Collection {
             return failure.error;
         }
         let message = format!(
-            "the client needs {rights} on the collection {}; log in as a user with the role readWrite on {}, or read for read-only access",
+            "the client needs {rights} on the collection {}; log in as a user with the role readWrite on {}, or read \
+             for read-only access",
             self.namespace(),
             self.database
         );

@@ -25,11 +25,11 @@ pub fn driver() -> Driver {
 
 /// Like [`driver`], but with the program's own client.
 ///
-/// The client serves each URL without a host, such as `mongodb://?prefix=shop`. Without a path, its default database has the locks. A URL
-/// with a host, such as the other half of a move, gets connections of its own.
+/// The client serves each URL without a host, such as `mongodb://?prefix=shop`. Without a path, its default database
+/// has the locks. A URL with a host, such as the other half of a move, gets connections of its own.
 ///
-/// dlock ignores the client's concerns and read preference, and never shuts the client down. While tasks wait for a lock on a replica
-/// set, a change stream takes one connection of its pool.
+/// dlock ignores the client's concerns and read preference, and never shuts the client down. While tasks wait for a
+/// lock on a replica set, a change stream takes one connection of its pool.
 pub fn driver_with(client: Client) -> Driver {
     driver_for(Some(client))
 }
@@ -82,14 +82,15 @@ impl Topology {
 }
 
 impl MongoStore {
-    /// Connects to the database named in a `mongodb://` or `mongodb+srv://` URL. The server creates the collection with the first lock.
+    /// Connects to the database named in a `mongodb://` or `mongodb+srv://` URL. The server creates the collection with
+    /// the first lock.
     ///
     /// # Cancel safety
     /// Cancel-safe.
     ///
     /// # Errors
-    /// Fails if the URL is invalid, no primary replies within `op_timeout`, or the user may not read the collection. Also fails if the
-    /// collection has a collation, or a shard key other than `_id`.
+    /// Fails if the URL is invalid, no primary replies within `op_timeout`, or the user may not read the collection.
+    /// Also fails if the collection has a collation, or a shard key other than `_id`.
     pub async fn connect(url: &StoreUrl) -> Result<Self> {
         Self::open(url, None).await
     }

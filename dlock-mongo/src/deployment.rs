@@ -1,7 +1,7 @@
 //! [`Deployment`]: sends commands to the primary, each within a time limit.
 //!
-//! All requests are plain commands. The driver never repeats those after a lost reply, and adds neither the concerns nor the read
-//! preference of its client. So the program's own client is as safe as dlock's.
+//! All requests are plain commands. The driver never repeats those after a lost reply, and adds neither the concerns
+//! nor the read preference of its client. So the program's own client is as safe as dlock's.
 
 use crate::client::OwnClient;
 use crate::error::{Failure, check_write, no_answer, shut_down, strange_reply};
@@ -120,7 +120,8 @@ impl Deployment {
         reply.map_err(|Failure { code, error }| Failure { code, error: error.with_effect(Effect::NotApplied) })
     }
 
-    /// Runs a query that sees all confirmed writes. With any weaker concern, a primary that is cut off would report a held lock as free.
+    /// Runs a query that sees all confirmed writes. With any weaker concern, a primary that is cut off would report a
+    /// held lock as free.
     pub(crate) async fn read(
         self: &Arc<Self>,
         database: &str,
@@ -185,8 +186,8 @@ impl Deployment {
         i32::try_from(left.as_millis()).unwrap_or(i32::MAX).max(1)
     }
 
-    /// Sends the command in a task, so that a caller that gives up does not cost a connection. At `answer_by`, the task drops the
-    /// command, and the driver then closes its connection. So a hanging server can't fill the pool.
+    /// Sends the command in a task, so that a caller that gives up does not cost a connection. At `answer_by`, the task
+    /// drops the command, and the driver then closes its connection. So a hanging server can't fill the pool.
     async fn send(
         self: &Arc<Self>,
         database: &str,
@@ -226,8 +227,8 @@ impl Deployment {
         }
     }
 
-    /// Replaces a client that has an old password, lacks an API version, or gets no replies. The driver would try its dead connections
-    /// one by one, and waits for a handshake without a time limit.
+    /// Replaces a client that has an old password, lacks an API version, or gets no replies. The driver would try its
+    /// dead connections one by one, and waits for a handshake without a time limit.
     fn observe(&self, generation: u64, sent: Moment, failure: Option<&Failure>) {
         let mut state = locked(&self.state);
         // The requests of an earlier client say nothing about the present one.
@@ -238,7 +239,8 @@ impl Deployment {
             state.silent_since = None;
         }
         let (Some(Failure { code, error }), Source::Own(own)) = (failure, &state.source) else { return };
-        // A server that has answered during this request is only slow, and a new client would first have to connect (rule K1).
+        // A server that has answered during this request is only slow, and a new client would first have to connect
+        // (rule K1).
         let is_silent = state
             .silent_since
             .is_some_and(|since| since <= sent && self.clock.now().since(since) >= self.op_timeout / 2);

@@ -1,4 +1,5 @@
-//! Reads the deployment's settings for `dlock doctor`. The client refuses a collation and a wrong shard key when it connects.
+//! Reads the deployment's settings for `dlock doctor`. The client refuses a collation and a wrong shard key when it
+//! connects.
 
 use crate::collection::Collection;
 use crate::connect::Topology;
@@ -8,7 +9,8 @@ use dlock_core::{Diagnosis, ErrorKind, Result};
 use mongodb::bson::{Bson, Document, doc};
 use std::time::Duration;
 
-/// A secondary takes about 20 s to leave a source that hangs. A lease of this TTL has more time left when its renewal is due.
+/// A secondary takes about 20 s to leave a source that hangs. A lease of this TTL has more time left when its renewal
+/// is due.
 const TTL_FOR_CHAINING: Duration = Duration::from_secs(45);
 
 pub(crate) async fn diagnose(store: &StoreInner) -> Result<Diagnosis> {
@@ -40,8 +42,8 @@ fn members(diagnosis: &mut Diagnosis, hello: &Document) {
         Topology::Sharded => diagnosis.ok("replica", "the cluster is sharded, so waiters poll"),
         Topology::ReplicaSet if count("arbiters") > 0 => diagnosis.warn(
             "replica",
-            "the replica set has an arbiter, so the failure of one other member can stop all locks; replace the arbiter by a member \
-             with data",
+            "the replica set has an arbiter, so the failure of one other member can stop all locks; replace the \
+             arbiter by a member with data",
         ),
         Topology::ReplicaSet => match count("hosts") + count("passives") {
             1 => diagnosis.ok("replica", "the replica set has one member"),
@@ -62,8 +64,8 @@ async fn chaining(diagnosis: &mut Diagnosis, store: &StoreInner, hello: &Documen
     let settings =
         reply.as_ref().and_then(|reply| reply.body.get_document("config").ok()?.get_document("settings").ok());
     let risk = format!(
-        "one secondary that hangs can stop all writes for 20 s, and holders then lose their locks; set settings.chainingAllowed to false \
-         with rs.reconfig(), or add ttl={TTL_FOR_CHAINING:?} to the URL"
+        "one secondary that hangs can stop all writes for 20 s, and holders then lose their locks; set \
+         settings.chainingAllowed to false with rs.reconfig(), or add ttl={TTL_FOR_CHAINING:?} to the URL"
     );
     match settings.and_then(|settings| settings.get_bool("chainingAllowed").ok()) {
         Some(false) => diagnosis.ok("chaining", "each secondary replicates from the primary"),
@@ -73,7 +75,10 @@ async fn chaining(diagnosis: &mut Diagnosis, store: &StoreInner, hello: &Documen
         Some(true) => diagnosis.warn("chaining", format!("the replica set allows chained replication, so {risk}")),
         None => diagnosis.unknown(
             "chaining",
-            format!("dlock needs the permission replSetGetConfig to see whether replication may be chained, as by default; if so, {risk}"),
+            format!(
+                "dlock needs the permission replSetGetConfig to see whether replication may be chained, as by \
+                 default; if so, {risk}"
+            ),
         ),
     }
 }
@@ -99,7 +104,8 @@ async fn deleter(collection: &Collection) -> Result<Option<String>> {
     if let Some(index) = indexes.iter().find(|index| index.contains_key("expireAfterSeconds")) {
         let index = index.get_str("name").unwrap_or_default();
         return Ok(Some(format!(
-            "the TTL index {index} of {namespace} can delete held locks and the records of jobs; drop it, and use purge_after"
+            "the TTL index {index} of {namespace} can delete held locks and the records of jobs; drop it, and use \
+             purge_after"
         )));
     }
     let command = doc! { "listCollections": 1, "filter": { "name": name, "options.capped": true } };

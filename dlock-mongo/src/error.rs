@@ -14,8 +14,9 @@ pub(crate) const NOT_AUTHORIZED: i32 = 13;
 /// The server has `requireApiVersion`.
 pub(crate) const NO_API_VERSION: i32 = 498_870;
 
-pub(crate) const NO_PRIMARY: &str = "the client reaches only a secondary, but locks need the primary; list all members of the \
-    replica set without directConnection, and check that most of them run";
+pub(crate) const NO_PRIMARY: &str = "the client reaches only a secondary, but locks need the primary; list all \
+                                     members of the replica set without directConnection, and check that most of them \
+                                     run";
 
 /// A failed command.
 #[derive(Debug)]
@@ -47,7 +48,8 @@ impl From<mongodb::error::Error> for Failure {
 pub(crate) fn refusal_of(error: &mongodb::error::Error) -> Option<(i32, &str)> {
     match &*error.kind {
         Cause::Command(refusal) => Some((refusal.code, &refusal.message)),
-        // The server shortens the texts that it quotes. If it cuts a character in two, the driver can't decode the reply.
+        // The server shortens the texts that it quotes. If it cuts a character in two, the driver can't decode the
+        // reply.
         Cause::InvalidResponse { .. } => {
             Some((error.server_response()?.get_i32("code").ok()?, "the reason is unreadable"))
         }
@@ -55,7 +57,8 @@ pub(crate) fn refusal_of(error: &mongodb::error::Error) -> Option<(i32, &str)> {
     }
 }
 
-/// The driver reports each failure of a login alike, also if the server was shutting down, stepping down, or out of time or of reach.
+/// The driver reports each failure of a login alike, also if the server was shutting down, stepping down, or out of
+/// time or of reach.
 fn interruption_of_login(error: &mongodb::error::Error) -> Option<(i32, &str)> {
     const CODES: [i32; 15] = [6, 7, 50, 89, 91, 133, 189, 262, 9_001, 10_107, 11_600, 11_601, 11_602, 13_435, 13_436];
     let Cause::Authentication { .. } = &*error.kind else { return None };
@@ -79,8 +82,8 @@ pub(crate) fn explain(error: &mongodb::error::Error) -> Error {
             (
                 ErrorKind::Unsupported,
                 Effect::NotApplied,
-                "this build lacks the URL's authMechanism; log in with a password or a certificate, or enable the mechanism's feature \
-             of the crate mongodb",
+                "this build lacks the URL's authMechanism; log in with a password or a certificate, or enable the \
+                 mechanism's feature of the crate mongodb",
             )
         }
         Cause::Authentication { .. } => (ErrorKind::Unauthorized, Effect::NotApplied, WRONG_LOGIN),
@@ -126,7 +129,8 @@ pub(crate) fn refused(code: i32, reason: &str) -> Error {
         50 | 64 => (
             ErrorKind::Unavailable,
             Effect::Unknown,
-            "the server did not confirm the request in time; check its load, and that most members of a replica set run",
+            "the server did not confirm the request in time; check its load, and that most members of a replica set \
+             run",
         ),
         73 | 121 | 166 | 13_297 => (
             ErrorKind::InvalidConfig,
@@ -152,7 +156,8 @@ pub(crate) fn refused(code: i32, reason: &str) -> Error {
     Error::new(kind, message).with_effect(effect).with_source(format!("error {code}: {reason}"))
 }
 
-/// Fails if a reply with `ok: 1` says that a write has failed with a code that is not `expected`, or that a failover may still undo it.
+/// Fails if a reply with `ok: 1` says that a write has failed with a code that is not `expected`, or that a failover
+/// may still undo it.
 pub(crate) fn check_write(reply: &Document, expected: &[i32]) -> Result<(), Failure> {
     let of_statement =
         failed_statements(reply).find(|failed| !failed.get_i32("code").is_ok_and(|code| expected.contains(&code)));

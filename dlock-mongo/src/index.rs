@@ -41,7 +41,8 @@ fn by_hand(locks: &Collection) -> String {
 
 fn advice_if_hidden(locks: &Collection, name: &str) -> String {
     format!(
-        "the index for listings is hidden, so it slows each write and serves no listing; drop it, or run {}.unhideIndex({name:?})",
+        "the index for listings is hidden, so it slows each write and serves no listing; drop it, or run \
+         {}.unhideIndex({name:?})",
         in_shell(locks)
     )
 }
@@ -89,13 +90,14 @@ async fn is_sharded(locks: &Collection) -> Result<bool> {
     Ok(Topology::of(&locks.deployment.hello(locks.deployment.answer_by()).await?.body) == Topology::Sharded)
 }
 
-/// Earlier releases take the index for a shard key and refuse to connect, unless their user may read the cluster's configuration.
+/// Earlier releases take the index for a shard key and refuse to connect, unless their user may read the cluster's
+/// configuration.
 fn advice_if_sharded(locks: &Collection) -> String {
     format!("once all clients have this version of dlock, run {}", by_hand(locks))
 }
 
-/// Adds the index to a large collection while the locks keep working. Returns the message for `dlock init`, whose last line names
-/// something that is ready.
+/// Adds the index to a large collection while the locks keep working. Returns the message for `dlock init`, whose last
+/// line names something that is ready.
 pub(crate) async fn add(locks: &Collection) -> Result<String> {
     let namespace = locks.namespace();
     let works = format!("{namespace} works without an index");
@@ -167,8 +169,8 @@ pub(crate) async fn diagnose(diagnosis: &mut Diagnosis, store: &StoreInner) -> R
     match state(locks).await {
         Ok(State::Ready { name }) if documents < MANY_TO_LIST / 2 => {
             let advice = format!(
-                "the index for listings slows each write, and helps only from {MANY_TO_LIST} documents on; unless you expect that many, \
-                 run {}.dropIndex({name:?})",
+                "the index for listings slows each write, and helps only from {MANY_TO_LIST} documents on; unless you \
+                 expect that many, run {}.dropIndex({name:?})",
                 in_shell(locks)
             );
             diagnosis.ok("index", advice);

@@ -1,7 +1,8 @@
 //! [`Marks`]: limits how often a client marks a document that it does not change.
 //!
-//! The server repeats concurrent writes of one document in no order, so the marks of many waiters or onlookers would keep the holder from
-//! renewing (rule E7). A client earns its marks on a document by changing it. Without marks, it sends a query, which disturbs no write.
+//! The server repeats concurrent writes of one document in no order, so the marks of many waiters or onlookers would
+//! keep the holder from renewing (rule E7). A client earns its marks on a document by changing it. Without marks, it
+//! sends a query, which disturbs no write.
 
 use dlock_core::{LockKey, locked};
 use std::collections::HashMap;

@@ -57,8 +57,8 @@ fn parameters(url: &StoreUrl) -> Result<Vec<(&'static str, String)>> {
     for name in UNVERIFIED {
         if url.flag(name)? {
             return Err(Error::invalid_config(format!(
-                "the parameter {name} turns a check off, and TLS without a check of the server is not offered; remove it, and add \
-                 ca= with a file that holds the server's certificate or its authority's"
+                "the parameter {name} turns a check off, and TLS without a check of the server is not offered; remove \
+                 it, and add ca= with a file that holds the server's certificate or its authority's"
             )));
         }
     }

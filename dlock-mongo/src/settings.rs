@@ -86,7 +86,7 @@ fn check_database(name: &str) -> Result<()> {
         return Ok(());
     }
     Err(Error::invalid_config(
-        "the URL does not name a valid database; use up to 63 bytes without spaces, dots, slashes, quotes and $, and name a \
-         collection with collection=",
+        "the URL does not name a valid database; use up to 63 bytes without spaces, dots, slashes, quotes and $, and \
+         name a collection with collection=",
     ))
 }

@@ -1,4 +1,5 @@
-//! Refuses a shard key other than `_id`. Each shard checks only its own documents, so two shards could each have a record for one lock.
+//! Refuses a shard key other than `_id`. Each shard checks only its own documents, so two shards could each have a
+//! record for one lock.
 
 use crate::collection::Collection;
 use crate::error::{Failure, NAMESPACE_NOT_FOUND, NOT_AUTHORIZED};
@@ -12,8 +13,8 @@ pub(crate) async fn check_shard_key(collection: &Collection, answer_by: Moment) 
         Ok(reply) => match reply.documents()?.find_map(other_key) {
             None => Ok(()),
             Some(key) => Err(Error::invalid_config(format!(
-                "the collection {namespace} has the shard key {key}, so two clients could hold one lock; shard it by _id alone, or \
-                 name a new collection with collection="
+                "the collection {namespace} has the shard key {key}, so two clients could hold one lock; shard it by \
+                 _id alone, or name a new collection with collection="
             ))),
         },
         Err(failure) if failure.error.kind() == ErrorKind::Unauthorized => check_indexes(collection, answer_by).await,
@@ -31,8 +32,8 @@ async fn check_indexes(collection: &Collection, answer_by: Moment) -> Result<()>
     let mut whole = indexes.iter().filter(|index| !index.contains_key("partialFilterExpression"));
     let Some(key) = whole.find_map(other_key) else { return Ok(()) };
     Err(Error::invalid_config(format!(
-        "the collection {} has the index {key}, and with such a shard key two clients could hold one lock; drop the index, or let \
-         the user read config.collections",
+        "the collection {} has the index {key}, and with such a shard key two clients could hold one lock; drop the \
+         index, or let the user read config.collections",
         collection.namespace()
     )))
 }

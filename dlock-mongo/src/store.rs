@@ -41,7 +41,8 @@ pub(crate) struct StoreInner {
     pub(crate) locks: Collection,
     pub(crate) notes: Notes,
     pub(crate) notifier: WaiterNotifier,
-    /// Only a replica set has one. A standalone server has no change streams, and through `mongos` an event can take many seconds.
+    /// Only a replica set has one. A standalone server has no change streams, and through `mongos` an event can take
+    /// many seconds.
     pub(crate) watcher: Option<Watcher>,
 }
 

@@ -1,7 +1,7 @@
 //! [`Watcher`]: wakes this client's waiters through a change stream.
 //!
-//! A write that grants a lock to waiters lists them in the field `granted`, as `ORIGIN:HOLDER`, separated by spaces. The server sends
-//! each client only the writes that name its origin.
+//! A write that grants a lock to waiters lists them in the field `granted`, as `ORIGIN:HOLDER`, separated by spaces.
+//! The server sends each client only the writes that name its origin.
 
 use crate::collection::{Collection, new_id};
 use crate::error::{Failure, no_answer, strange_reply};
@@ -176,7 +176,8 @@ impl Shared {
         }
     }
 
-    /// Each command goes to the present primary. The driver's own stream would stay with a former primary that is cut off.
+    /// Each command goes to the present primary. The driver's own stream would stay with a former primary that is cut
+    /// off.
     async fn send(&self, cursor: &mut Cursor, command: Document) -> Result<Document, Failure> {
         let deployment = &self.locks.deployment;
         let database = cursor.session.client().database(&self.locks.database);

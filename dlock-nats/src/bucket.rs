@@ -16,7 +16,8 @@ const REPLICAS_IN_CLUSTER: usize = 3;
 /// A request about the bucket is repeated after this time without a reply.
 const LONGEST_SILENCE: Duration = Duration::from_secs(1);
 
-/// Checks that the bucket exists, and that its settings never cause NATS to delete locks. Returns whether the bucket was created.
+/// Checks that the bucket exists, and that its settings never cause NATS to delete locks. Returns whether the bucket
+/// was created.
 pub(crate) async fn prepare(connection: &Connection, settings: &Settings, answer_by: Moment) -> Result<bool> {
     let version = connection.server_version();
     // A leaf node only passes the requests for another domain on.
@@ -43,8 +44,8 @@ pub(crate) async fn prepare(connection: &Connection, settings: &Settings, answer
     Ok(is_new)
 }
 
-/// Whether dlock supports this version. In older clusters, a replica can store a conditional write that the leader has refused:
-/// <https://github.com/nats-io/nats-server/pull/6194>.
+/// Whether dlock supports this version. In older clusters, a replica can store a conditional write that the leader has
+/// refused: <https://github.com/nats-io/nats-server/pull/6194>.
 fn is_supported(version: &str) -> bool {
     let mut numbers = version.split('.').map(|number| number.parse::<u32>().unwrap_or(0));
     (numbers.next(), numbers.next()) >= (Some(2), Some(11))
@@ -52,8 +53,8 @@ fn is_supported(version: &str) -> bool {
 
 /// Sends a request to JetStream's API, whose reply describes the stream.
 ///
-/// A cluster may drop the request in silence, while it elects a leader or creates the bucket for another client. So the request is
-/// repeated until any copy has a reply.
+/// A cluster may drop the request in silence, while it elects a leader or creates the bucket for another client. So the
+/// request is repeated until any copy has a reply.
 async fn request(
     connection: &Connection,
     settings: &Settings,
@@ -74,11 +75,11 @@ async fn request(
     parse(&reply.ok_or_else(|| subjects.domain.as_deref().map_or_else(jetstream_off, no_domain))?)
 }
 
-/// Creates the bucket in the same way as `nats kv add`. This also succeeds if another client has just created the bucket with the
-/// same settings.
+/// Creates the bucket in the same way as `nats kv add`. This also succeeds if another client has just created the
+/// bucket with the same settings.
 ///
-/// A large `first_seq` would keep old revisions from matching in a recreated bucket. But with it, servers before 2.11.2 can delete
-/// all messages (<https://github.com/nats-io/nats-server/pull/6753>), and a server can run out of memory while it repairs a block.
+/// A large `first_seq` would keep old revisions from matching in a recreated bucket. But with it, servers before 2.11.2
+/// can delete all messages (<https://github.com/nats-io/nats-server/pull/6753>), and a server can run out of memory while it repairs a block.
 async fn create(
     connection: &Connection,
     settings: &Settings,

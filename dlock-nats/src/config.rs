@@ -20,8 +20,9 @@ const CLOCK_MARGIN: Duration = Duration::from_millis(200);
 /// How long an expired lease may still block other clients, in addition to the clock margin.
 const LATENESS: Duration = Duration::from_millis(100);
 
-/// The driver replaces a connection that is silent for three of these intervals, and sends its ping after the first. So two should be
-/// enough for a slow reply (rule K1), but three must leave time to renew a short lease on the new connection.
+/// The driver replaces a connection that is silent for three of these intervals, and sends its ping after the first. So
+/// two should be enough for a slow reply (rule K1), but three must leave time to renew a short lease on the new
+/// connection.
 fn ping_interval(op_timeout: Duration, ttl: Duration) -> Duration {
     (ttl / 15 * 2).clamp(op_timeout / 4, op_timeout / 5 * 2)
 }
@@ -97,7 +98,8 @@ impl Settings {
         let domain = url.param("js_domain");
         if let Some(domain) = domain.filter(|name| name.is_empty() || name.contains(|c| is_wrong(c) || c == '.')) {
             return Err(Error::invalid_config(format!(
-                "the parameter js_domain can't be {domain:?}; use the domain from the jetstream section of the hub's configuration"
+                "the parameter js_domain can't be {domain:?}; use the domain from the jetstream section of the hub's \
+                 configuration"
             )));
         }
         let settings = Self {
@@ -113,7 +115,8 @@ impl Settings {
         };
         let options = login(url)?
             .name("dlock")
-            // The driver's own part of the inbox can be the same in two forked workers, which would get each other's replies.
+            // The driver's own part of the inbox can be the same in two forked workers, which would get each other's
+            // replies.
             .custom_inbox_prefix(format!("{inbox}.{:016x}", dlock_core::backend::random_id()))
             .connection_timeout(settings.op_timeout)
             .ping_interval(ping_interval(

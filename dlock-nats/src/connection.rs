@@ -61,8 +61,8 @@ struct Problems {
     disconnects: u64,
     /// The number of errors so far.
     errors: usize,
-    /// The most recent errors since the client connected. Each pending request searches this list for an error that mentions the
-    /// request's subject.
+    /// The most recent errors since the client connected. Each pending request searches this list for an error that
+    /// mentions the request's subject.
     last_errors: VecDeque<String>,
     /// Whether the user lacks the permission to receive replies. The server reports this only once per connection.
     is_inbox_denied: bool,
@@ -90,8 +90,8 @@ const CONNECTED_CHECK: Duration = Duration::from_millis(10);
 const PATIENCE_SHARE: u32 = 5;
 
 impl Connection {
-    /// Connects to the server `first`, or else to any of the URL. After each reconnection, all waiters are woken, because notifications may
-    /// have been lost.
+    /// Connects to the server `first`, or else to any of the URL. After each reconnection, all waiters are woken,
+    /// because notifications may have been lost.
     pub(crate) async fn open(
         settings: &Settings,
         options: ConnectOptions,
@@ -173,8 +173,8 @@ impl Connection {
         self.client.statistics().in_bytes.load(Ordering::Relaxed)
     }
 
-    /// Connects again if nothing has arrived while a renewal waited in vain. The driver's pings can be too rare for a lock with a TTL of
-    /// its own (rule K1).
+    /// Connects again if nothing has arrived while a renewal waited in vain. The driver's pings can be too rare for a
+    /// lock with a TTL of its own (rule K1).
     async fn replace_if_silent(&self, sent: Moment, received: u64) {
         let is_long = self.clock.now().since(sent) >= self.op_timeout / PATIENCE_SHARE;
         let is_silent = is_long && self.received_bytes() == received;
@@ -206,14 +206,14 @@ impl Connection {
         self.client.server_info().domain
     }
 
-    /// Waits until the client is connected, or fails at `answer_by`. Returns an id that changes whenever the client reconnects or the
-    /// server restarts.
+    /// Waits until the client is connected, or fails at `answer_by`. Returns an id that changes whenever the client
+    /// reconnects or the server restarts.
     ///
-    /// [`request`](Self::request) calls this function itself. Without a connection, the driver would send the request later, when
-    /// the caller may already have given up.
+    /// [`request`](Self::request) calls this function itself. Without a connection, the driver would send the request
+    /// later, when the caller may already have given up.
     ///
-    /// This function fails if the user is not allowed to receive replies. Otherwise, the client could acquire a lock and never
-    /// learn that it holds the lock.
+    /// This function fails if the user is not allowed to receive replies. Otherwise, the client could acquire a lock
+    /// and never learn that it holds the lock.
     pub(crate) async fn wait_until_connected(&self, answer_by: Moment) -> Result<String> {
         let answer_by = self.limit(answer_by);
         while self.client.connection_state() != State::Connected {
@@ -223,17 +223,18 @@ impl Connection {
             self.clock.sleep(CONNECTED_CHECK).await;
         }
         if self.problems.borrow().is_inbox_denied {
-            // The server checks this permission only when the client subscribes, so connect again. If an administrator has
-            // granted the permission in the meantime, the next request succeeds.
+            // The server checks this permission only when the client subscribes, so connect again. If an administrator
+            // has granted the permission in the meantime, the next request succeeds.
             let _ = self.client.force_reconnect().await;
             return Err(denied(&self.inbox));
         }
-        // While the client reconnects, the driver may still report the previous server. So the id also contains a counter.
+        // While the client reconnects, the driver may still report the previous server. So the id also contains a
+        // counter.
         Ok(format!("{} {}", self.client.server_info().server_id, self.problems.borrow().disconnects))
     }
 
-    /// Sends a request and returns its reply. Fails if no reply arrives before `answer_by` or the operation timeout, whichever comes
-    /// first. Returns `None` if no server currently handles the subject.
+    /// Sends a request and returns its reply. Fails if no reply arrives before `answer_by` or the operation timeout,
+    /// whichever comes first. Returns `None` if no server currently handles the subject.
     ///
     /// # Cancel safety
     /// If the future is dropped, a server may still carry out the request.
@@ -255,8 +256,8 @@ impl Connection {
         // A server removes its own domain from a subject before it checks the permissions.
         let in_domain = subject.strip_prefix("$JS.").and_then(|rest| rest.split_once(".API."));
         let quoted = in_domain.map_or_else(|| format!("\"{subject}\""), |(_, end)| format!("{end}\""));
-        // If the user lacks a permission, the server sends an asynchronous error instead of a reply. The error contains the
-        // subject in quotes.
+        // If the user lacks a permission, the server sends an asynchronous error instead of a reply. The error contains
+        // the subject in quotes.
         let is_denied = |problems: &Problems| {
             let new_errors = problems.errors - errors;
             problems.last_errors.iter().rev().take(new_errors).any(|error| error.contains(&quoted))
@@ -301,8 +302,8 @@ impl Connection {
         }
     }
 
-    /// Waits until the driver has sent all queued messages. If the connection is lost, this also waits for the client to
-    /// reconnect.
+    /// Waits until the driver has sent all queued messages. If the connection is lost, this also waits for the client
+    /// to reconnect.
     pub(crate) async fn flush(&self) {
         if let Err(error) = self.client.flush().await {
             tracing::debug!(%error, "could not send a notification");

@@ -58,8 +58,8 @@ impl ApiError {
             // JetStream is disabled for the server or the account, or the bucket does not exist.
             10076 | 10039 | 10059 => (ErrorKind::InvalidConfig, Effect::NotApplied),
             _ if self.advice_for_new_bucket().is_some() => (ErrorKind::InvalidConfig, Effect::NotApplied),
-            // Possible causes: the cluster has no leader, the bucket is offline, the servers are overloaded or out of space, or a write
-            // is still being replicated.
+            // Possible causes: the cluster has no leader, the bucket is offline, the servers are overloaded or out of
+            // space, or a write is still being replicated.
             10002 | 10005 | 10008 | 10009 | 10023 | 10028 | 10047 | 10118 | 10164 | 10167 | 10194 => {
                 (ErrorKind::Unavailable, Effect::NotApplied)
             }
@@ -76,17 +76,19 @@ impl ApiError {
         let message = match (self.err_code, kind) {
             (10076 | 10039, _) => return jetstream_off().with_source(self.description),
             (10059, _) => format!(
-                "the bucket {bucket} does not exist; run `dlock init` with this URL, add create=true to it, or run: nats kv add \
-                 {bucket}"
+                "the bucket {bucket} does not exist; run `dlock init` with this URL, add create=true to it, or run: \
+                 nats kv add {bucket}"
             ),
             (10077, _) if is_full => format!(
                 "the bucket {bucket} is full; raise its limit with: nats kv edit {bucket} --max-bucket-size SIZE"
             ),
             (10002 | 10047, _) => format!(
-                "the account or the server has too little storage for the bucket {bucket}; raise its limit, or lower max_bytes in the URL"
+                "the account or the server has too little storage for the bucket {bucket}; raise its limit, or lower \
+                 max_bytes in the URL"
             ),
             (10005, _) => format!(
-                "too few servers can store the bucket {bucket}; start the others, or lower replicas or max_bytes in the URL"
+                "too few servers can store the bucket {bucket}; start the others, or lower replicas or max_bytes in \
+                 the URL"
             ),
             (_, ErrorKind::InvalidConfig) => {
                 format!(
@@ -102,27 +104,28 @@ impl ApiError {
         error.with_source(self.description)
     }
 
-    /// The error for a missing bucket on a server with a JetStream domain. A second bucket with the name of the hub's would have its own
-    /// locks.
+    /// The error for a missing bucket on a server with a JetStream domain. A second bucket with the name of the hub's
+    /// would have its own locks.
     pub(crate) fn explain_in_domain(self, bucket: &str, domain: &str) -> Error {
         let message = format!(
-            "the bucket {bucket} does not exist in this server's JetStream domain {domain:?}; to share the locks of another domain, add \
-             js_domain=NAME to the URL, or else run `dlock init` with this URL"
+            "the bucket {bucket} does not exist in this server's JetStream domain {domain:?}; to share the locks of \
+             another domain, add js_domain=NAME to the URL, or else run `dlock init` with this URL"
         );
         Error::invalid_config(message).with_effect(Effect::NotApplied).with_source(self.description)
     }
 }
 
 pub(crate) fn jetstream_off() -> Error {
-    let message = "JetStream is off for this server or account; on a leaf node, add js_domain= with the hub's JetStream domain \
-                   to the URL, or else add `jetstream {}` to the server's configuration";
+    let message = "JetStream is off for this server or account; on a leaf node, add js_domain= with the hub's \
+                   JetStream domain to the URL, or else add `jetstream {}` to the server's configuration";
     Error::new(ErrorKind::InvalidConfig, message).with_effect(Effect::NotApplied)
 }
 
 /// The error for a JetStream domain that does not answer. A leaf node may be cut off from its hub for a while.
 pub(crate) fn no_domain(domain: &str) -> Error {
     let message = format!(
-        "no server of the JetStream domain {domain:?} answers; check js_domain in the URL, and the leaf node's connection to its hub"
+        "no server of the JetStream domain {domain:?} answers; check js_domain in the URL, and the leaf node's \
+         connection to its hub"
     );
     Error::new(ErrorKind::Unavailable, message).with_effect(Effect::NotApplied)
 }
@@ -170,9 +173,11 @@ pub(crate) fn not_connected(last_error: &str) -> Error {
     if last_error.is_empty() { error } else { error.with_source(last_error.to_owned()) }
 }
 
-/// The error for a first connection that timed out. A server with `handshake_first` waits for the client, which waits for its greeting.
+/// The error for a first connection that timed out. A server with `handshake_first` waits for the client, which waits
+/// for its greeting.
 pub(crate) fn no_greeting() -> Error {
-    let message = "no server can be reached; check the hosts, or write tls:// and add tls_first=true if the server has handshake_first";
+    let message = "no server can be reached; check the hosts, or write tls:// and add tls_first=true if the server \
+                   has handshake_first";
     Error::new(ErrorKind::Unavailable, message).with_effect(Effect::NotApplied)
 }
 

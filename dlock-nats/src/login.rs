@@ -32,7 +32,8 @@ pub(crate) fn login(url: &StoreUrl) -> Result<ConnectOptions> {
     }
 }
 
-/// Asks for the credentials again for each connection, because they can expire and be replaced. The argument is the server's nonce.
+/// Asks for the credentials again for each connection, because they can expire and be replaced. The argument is the
+/// server's nonce.
 fn for_each_connection(login: impl Fn(&[u8]) -> Result<Auth> + Send + Sync + 'static) -> ConnectOptions {
     ConnectOptions::with_auth_callback(move |nonce| std::future::ready(login(&nonce).map_err(AuthError::new)))
 }
@@ -40,7 +41,8 @@ fn for_each_connection(login: impl Fn(&[u8]) -> Result<Auth> + Send + Sync + 'st
 /// Signs the server's nonce. The arguments are the file's name for messages, its content, and the nonce.
 type Sign = fn(&str, &str, &[u8]) -> Result<Auth>;
 
-/// Logs in with the key in a file. If the file can't be used later, for example because it is a pipe, its first content applies.
+/// Logs in with the key in a file. If the file can't be used later, for example because it is a pipe, its first content
+/// applies.
 fn from_file(what: &'static str, file: &str, sign: Sign) -> Result<ConnectOptions> {
     let name = describe(what, file);
     let first = read_file(what, file)?;

@@ -1,6 +1,7 @@
 //! [`Messages`]: reads and writes the messages of a bucket.
 //!
-//! It builds its few kinds of JetStream requests itself, because the API of the driver's JetStream module changes often.
+//! It builds its few kinds of JetStream requests itself, because the API of the driver's JetStream module changes
+//! often.
 
 use crate::config::Settings;
 use crate::connection::Connection;
@@ -43,7 +44,8 @@ impl Messages {
         parse(&reply.ok_or_else(|| no_responder(&self.settings.subjects.bucket))?)
     }
 
-    /// Returns the last message on the given subject. NATS also has faster direct reads, but these may return outdated data.
+    /// Returns the last message on the given subject. NATS also has faster direct reads, but these may return outdated
+    /// data.
     pub(crate) async fn message(&self, subject: &str, answer_by: Moment) -> Result<Option<StoredMessage>> {
         let found = self.api::<MessageReply>("MSG.GET", &json!({ "last_by_subj": subject }), answer_by).await?;
         match found {
@@ -94,7 +96,8 @@ impl Messages {
         }
     }
 
-    /// Writes a message if the subject's last one has the `expected` sequence number, or zero for no message. Returns the new number.
+    /// Writes a message if the subject's last one has the `expected` sequence number, or zero for no message. Returns
+    /// the new number.
     pub(crate) async fn replace(
         &self,
         subject: &str,
@@ -112,7 +115,8 @@ impl Messages {
             match parse::<Published>(&request.await?.ok_or_else(|| no_responder(bucket))?)? {
                 Ok(published) => return Ok(Some(published.sequence)),
                 Err(error) if error.is_conflict() => return Ok(None),
-                // The server is still replicating another write to this subject, and refuses further writes until it has finished.
+                // The server is still replicating another write to this subject, and refuses further writes until it
+                // has finished.
                 Err(error) if error.is_write_in_flight() && clock.now() < answer_by => {
                     clock.sleep(REPLICATION_PAUSE).await
                 }

@@ -1,7 +1,7 @@
 //! Keeps each note in a key of the bucket.
 //!
-//! A note's version is its sequence number and the id of the connection, because a server that has lost its last messages reuses their
-//! numbers (rule E2).
+//! A note's version is its sequence number and the id of the connection, because a server that has lost its last
+//! messages reuses their numbers (rule E2).
 
 use crate::messages::{Messages, SCAN_REQUESTS};
 use crate::subjects::Subjects;

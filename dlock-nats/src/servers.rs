@@ -1,4 +1,5 @@
-//! Keeps the client on a server that reaches the bucket's leader. The driver would stay with any server that answers its pings.
+//! Keeps the client on a server that reaches the bucket's leader. The driver would stay with any server that answers
+//! its pings.
 
 use crate::config::Settings;
 use crate::connection::Connection;
@@ -14,7 +15,8 @@ use std::time::Duration;
 /// A leader hears from each follower every second.
 const RECENTLY: Duration = Duration::from_secs(3);
 
-/// Connects to the first host of the URL that can serve the bucket. `None` if there is no choice, or if none can at the moment.
+/// Connects to the first host of the URL that can serve the bucket. `None` if there is no choice, or if none can at the
+/// moment.
 pub(crate) async fn open_healthy(
     settings: &Settings,
     options: &ConnectOptions,
@@ -73,8 +75,8 @@ async fn is_healthy(connection: &Connection, settings: &Settings, answer_by: Mom
     }
 }
 
-/// Sends a write that the leader must refuse. Between the servers, it waits behind the client's unanswered writes, while requests to
-/// JetStream's API have a connection of their own.
+/// Sends a write that the leader must refuse. Between the servers, it waits behind the client's unanswered writes,
+/// while requests to JetStream's API have a connection of their own.
 async fn passes_writes(connection: &Connection, settings: &Settings, answer_by: Moment) -> bool {
     if settings.is_read_only {
         return true;

@@ -44,13 +44,13 @@ pub type NatsBackend = RecordBackend<NatsStore>;
 ///
 /// dlock reads no `NATS_` variables and no contexts of the `nats` command. Like that command, it uses no HTTP proxy.
 ///
-/// A command that only looks, such as `dlock ls`, needs only the subjects `$JS.API.STREAM.INFO.…`, `$JS.API.STREAM.MSG.GET.…` and
-/// `_INBOX.>`.
+/// A command that only looks, such as `dlock ls`, needs only the subjects `$JS.API.STREAM.INFO.…`,
+/// `$JS.API.STREAM.MSG.GET.…` and `_INBOX.>`.
 ///
 /// # Leaf nodes and accounts
 ///
-/// With `nats://leaf/locks?js_domain=hub`, the client publishes to `$JS.hub.API.$KV.locks.>` and `$JS.hub.API.STREAM.…`. It loses its locks
-/// while the leaf node is cut off.
+/// With `nats://leaf/locks?js_domain=hub`, the client publishes to `$JS.hub.API.$KV.locks.>` and
+/// `$JS.hub.API.STREAM.…`. It loses its locks while the leaf node is cut off.
 ///
 /// If the account demands a size limit, create the bucket with `max_bytes=64MiB`.
 pub fn driver() -> Driver {
@@ -68,14 +68,16 @@ pub fn driver() -> Driver {
 ///
 /// # Format
 ///
-/// Each lock is one key of a key-value bucket, which `dlock init` creates as `nats kv add` would. `nats kv get locks invoices/42` shows a
-/// lock. In a key, each byte other than ASCII letters, digits, `-`, `_` and `/` becomes `=` and two hexadecimal digits.
+/// Each lock is one key of a key-value bucket, which `dlock init` creates as `nats kv add` would. `nats kv get locks
+/// invoices/42` shows a lock. In a key, each byte other than ASCII letters, digits, `-`, `_` and `/` becomes `=` and
+/// two hexadecimal digits.
 ///
-/// Keys of unused locks stay, because they hold the last token. With `purge_after=7d`, a running client removes those under its `prefix`
-/// that nobody has used for that long, and tokens keep growing. You may also delete one with `nats kv purge locks KEY`.
+/// Keys of unused locks stay, because they hold the last token. With `purge_after=7d`, a running client removes those
+/// under its `prefix` that nobody has used for that long, and tokens keep growing. You may also delete one with `nats
+/// kv purge locks KEY`.
 ///
-/// The records of jobs and moves are notes, which are never purged: the note `a/b` is the key `notes.a/b`. They need a stream with the
-/// subjects `$KV.BUCKET.>`, as every usual bucket has.
+/// The records of jobs and moves are notes, which are never purged: the note `a/b` is the key `notes.a/b`. They need a
+/// stream with the subjects `$KV.BUCKET.>`, as every usual bucket has.
 ///
 /// # Refused buckets
 ///
@@ -113,9 +115,9 @@ struct Scanned {
 
 /// The version of a record: the sequence number of its message.
 ///
-/// If a server loses its most recent messages in a power failure, it reuses their sequence numbers for new messages. A client that
-/// remembers an old sequence number could overwrite a new record. So a client treats a revision as stale after one minute or after a
-/// reconnect (rule E2).
+/// If a server loses its most recent messages in a power failure, it reuses their sequence numbers for new messages. A
+/// client that remembers an old sequence number could overwrite a new record. So a client treats a revision as stale
+/// after one minute or after a reconnect (rule E2).
 #[derive(Clone, Debug)]
 pub struct Revision {
     sequence: u64,
@@ -130,8 +132,8 @@ impl PartialEq for Revision {
     }
 }
 
-/// How long the client caches a revision. In a cluster, other servers may restart while the client stays connected to the same
-/// one.
+/// How long the client caches a revision. In a cluster, other servers may restart while the client stays connected to
+/// the same one.
 const REVISION_LIFETIME: Duration = Duration::from_secs(60);
 
 /// The least time between two searches for a healthier server.
@@ -144,12 +146,14 @@ impl NatsStore {
     /// Cancel-safe. With `create=true`, the server may create the bucket even if the future is dropped.
     ///
     /// # Errors
-    /// Fails if the URL is invalid, no server replies within `op_timeout`, the user lacks a permission, or the bucket does not exist.
+    /// Fails if the URL is invalid, no server replies within `op_timeout`, the user lacks a permission, or the bucket
+    /// does not exist.
     pub async fn connect(url: &StoreUrl) -> Result<Self> {
         Ok(Self::open(url, false).await?.0)
     }
 
-    /// Creates the bucket named in a URL, unless it already exists. Returns a message that says whether the bucket was created.
+    /// Creates the bucket named in a URL, unless it already exists. Returns a message that says whether the bucket was
+    /// created.
     ///
     /// # Cancel safety
     /// Cancel-safe. The server may create the bucket even if the future is dropped.
@@ -213,8 +217,8 @@ async fn receive_grants(mut grants: Subscriber, notifier: WaiterNotifier) {
 }
 
 impl StoreInner {
-    /// Subscribes to the notifications for this client, and checks that they arrive. Without notifications, waiters would notice
-    /// a grant only after several seconds.
+    /// Subscribes to the notifications for this client, and checks that they arrive. Without notifications, waiters
+    /// would notice a grant only after several seconds.
     async fn subscribe_to_grants(&self) -> Result<Subscriber> {
         let subject = self.settings.subjects.grants(&self.client);
         let mut grants = self.connection.subscribe(subject.clone()).await?;
@@ -278,7 +282,8 @@ impl StoreInner {
     /// Notifies the clients that get the lock through this change, and waits until the notifications have been sent.
     /// Otherwise, they could be lost if the process ends right after a release.
     ///
-    /// Each client has its own subject, so that a grant wakes no other. A message does not carry the record, which could be stale.
+    /// Each client has its own subject, so that a grant wakes no other. A message does not carry the record, which
+    /// could be stale.
     async fn notify(&self, change: &Change<Revision>) {
         let mut is_queued = false;
         for holder in change.next.holders.iter().filter(|holder| change.granted.contains(&holder.entry.id)) {
@@ -367,7 +372,8 @@ impl RecordStore for NatsStore {
             Err(error) => error.effect() == Effect::Unknown,
         };
         if is_written {
-            // Stop waiting at `answer_by`. A waiter that receives no notification reads the record within a few seconds.
+            // Stop waiting at `answer_by`. A waiter that receives no notification reads the record within a few
+            // seconds.
             self.0.connection.clock.timeout_at(change.answer_by, self.0.notify(change)).await;
         }
         outcome
@@ -386,8 +392,8 @@ impl RecordStore for NatsStore {
     }
 
     fn scan(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<Revision>)>> {
-        // Attach the server's time to the first record only. During a long scan, the time would become stale and could be mistaken for
-        // a clock jump on the server (rule C2).
+        // Attach the server's time to the first record only. During a long scan, the time would become stale and could
+        // be mistaken for a clock jump on the server (rule C2).
         let mut is_first = true;
         let records = self.0.clone().scan(prefix.to_owned()).map(move |scanned| {
             let Scanned { key, snapshot, began, .. } = scanned?;

@@ -28,7 +28,8 @@ pub(crate) struct StreamConfig {
     no_ack: bool,
     sealed: bool,
     allow_msg_counter: bool,
-    /// The key `_nats.ver` is the version of the server that stores the stream. Servers before version 2.11 do not send it.
+    /// The key `_nats.ver` is the version of the server that stores the stream. Servers before version 2.11 do not
+    /// send it.
     pub(crate) metadata: HashMap<String, String>,
 }
 
@@ -37,8 +38,8 @@ impl StreamConfig {
     pub(crate) fn check(&self, subjects: &Subjects) -> Result<()> {
         let Some((problem, setting)) = self.problem(subjects) else { return Ok(()) };
         let message = format!(
-            "the bucket {} {problem} ({setting}); locks need a bucket that keeps every key, so name another bucket, and create it \
-             with `dlock init`",
+            "the bucket {} {problem} ({setting}); locks need a bucket that keeps every key, so name another bucket, \
+             and create it with `dlock init`",
             subjects.bucket
         );
         Err(Error::invalid_config(message).with_effect(Effect::NotApplied))

@@ -32,7 +32,8 @@ impl Subjects {
         }
     }
 
-    /// Whether a stream with this subject pattern receives the records of all locks. A record's subject has three parts.
+    /// Whether a stream with this subject pattern receives the records of all locks. A record's subject has three
+    /// parts.
     pub(crate) fn are_matched_by(&self, pattern: &str) -> bool {
         let is = |part: &str, wanted: &str| part == wanted || part == "*";
         match pattern.split('.').collect::<Vec<_>>()[..] {

@@ -39,7 +39,8 @@ fn on_demand() -> Result<ClientConfig> {
         .with_no_client_auth())
 }
 
-/// The standard checks. The authorities are read only for a handshake, because that is slow, and a machine without TLS may have none.
+/// The standard checks. The authorities are read only for a handshake, because that is slow, and a machine without TLS
+/// may have none.
 #[derive(Debug)]
 struct SystemAuthorities(Arc<CryptoProvider>);
 

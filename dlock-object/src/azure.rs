@@ -98,8 +98,8 @@ fn with_default(builder: Builder, key: Key, value: Option<&str>) -> Builder {
     }
 }
 
-/// Fills in what the URL and the other variables leave open. A connection string of another account is ignored, because it would select other
-/// locks.
+/// Fills in what the URL and the other variables leave open. A connection string of another account is ignored, because
+/// it would select other locks.
 fn with_connection_string(mut builder: Builder, mut connection: ConnectionString) -> Result<Builder> {
     if connection.get("UseDevelopmentStorage").is_some_and(is_true) {
         connection = ConnectionString::parse(CONNECTION_STRING, EMULATOR)?;
@@ -119,8 +119,8 @@ fn with_connection_string(mut builder: Builder, mut connection: ConnectionString
     Ok(builder)
 }
 
-/// The credentials of the connection string, if only `IDENTITY_ENDPOINT` comes before them. App Service may set that variable for an
-/// application that has no identity.
+/// The credentials of the connection string, if only `IDENTITY_ENDPOINT` comes before them. App Service may set that
+/// variable for an application that has no identity.
 fn instead_of_identity(builder: &Builder, text: &str, connector: &Connector) -> Option<AzureCredentialProvider> {
     let account = builder.get_config_value(&Key::AccountName)?;
     let alone =
@@ -170,7 +170,8 @@ fn standard_login(builder: Builder) -> Result<Login<AzureCredential>> {
     }))
 }
 
-/// Asks a provider that blocks while `az` runs. A runtime that shuts down would wait for `spawn_blocking`, so this needs a thread of its own.
+/// Asks a provider that blocks while `az` runs. A runtime that shuts down would wait for `spawn_blocking`, so this
+/// needs a thread of its own.
 #[derive(Debug)]
 struct OnOwnThread(AzureCredentialProvider);
 

@@ -24,8 +24,8 @@ pub(crate) struct OpenedBucket {
     pub(crate) plain_creation: Option<HttpRequest>,
 }
 
-/// Turns off retries. If the reply to a successful write were lost, the retry would fail. The client would then think that it had lost
-/// the lock.
+/// Turns off retries. If the reply to a successful write were lost, the retry would fail. The client would then think
+/// that it had lost the lock.
 pub(crate) fn no_retries() -> RetryConfig {
     RetryConfig { max_retries: 0, ..RetryConfig::default() }
 }
@@ -126,8 +126,8 @@ mod tests {
             for earlier in 0.. {
                 let (mut connection, _) = listener.accept().await.unwrap();
                 tokio::spawn(async move {
-                    // The server answers only one request on each connection. It delays the first five replies, which forces the
-                    // client to open five connections.
+                    // The server answers only one request on each connection. It delays the first five replies, which
+                    // forces the client to open five connections.
                     let _ = connection.read(&mut [0; 1000]).await;
                     tokio::time::sleep(Duration::from_millis(if earlier < 5 { 300 } else { 0 })).await;
                     let _ = connection.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhi").await;

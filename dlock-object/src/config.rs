@@ -75,8 +75,8 @@ pub(crate) static TABLE: StoreTable = StoreTable::new("object", &["s3", "gs", "a
 /// The default folder, used if the URL names only a bucket. Listing the whole bucket could be slow.
 const DEFAULT_FOLDER: &str = "locks";
 
-/// How waiters poll by default. Each poll is billed as a read. With some servers, the time in the `Date` header is up to two
-/// seconds old.
+/// How waiters poll by default. Each poll is billed as a read. With some servers, the time in the `Date` header is up
+/// to two seconds old.
 pub(crate) const POLLING: Polling = Polling {
     interval: Duration::from_secs(1),
     clock_margin: Duration::from_secs(2),

@@ -17,8 +17,9 @@ use tokio::sync::OnceCell;
 
 /// The driver for `s3:`, `gs:` and `az:` URLs.
 ///
-/// Without `endpoint`, S3 follows `AWS_ENDPOINT_URL`, `AWS_ENDPOINT_URL_S3`, `AWS_USE_FIPS_ENDPOINT` and `AWS_USE_DUALSTACK_ENDPOINT`, and
-/// with `aws-credentials` also the profile. Google Cloud Storage follows `STORAGE_EMULATOR_HOST`.
+/// Without `endpoint`, S3 follows `AWS_ENDPOINT_URL`, `AWS_ENDPOINT_URL_S3`, `AWS_USE_FIPS_ENDPOINT` and
+/// `AWS_USE_DUALSTACK_ENDPOINT`, and with `aws-credentials` also the profile. Google Cloud Storage follows
+/// `STORAGE_EMULATOR_HOST`.
 ///
 /// # Logins
 ///
@@ -38,8 +39,8 @@ use tokio::sync::OnceCell;
 /// | Azure | `az login`, `azd auth login` | `azure-credentials`, or `AZURE_USE_AZURE_CLI=true` for `az` | scripts |
 /// | all | the program's own: `driver_with` | | mocks |
 ///
-/// The client renews credentials in the background, and follows `HTTPS_PROXY` and `NO_PROXY`. The crate `dlock-credentials` describes both.
-/// It also names the Azure logins that are not supported.
+/// The client renews credentials in the background, and follows `HTTPS_PROXY` and `NO_PROXY`. The crate
+/// `dlock-credentials` describes both. It also names the Azure logins that are not supported.
 ///
 /// # Permissions
 ///
@@ -50,14 +51,15 @@ use tokio::sync::OnceCell;
 /// | Google | `roles/storage.objectUser` | `roles/storage.objectViewer` | `storage.buckets.create` |
 /// | Azure | `Storage Blob Data Contributor` | `Storage Blob Data Reader` | the same role on the account |
 ///
-/// You can limit these rights to the folder. With `prefix=billing` in the URL or the `Config`, the client uses only objects whose names
-/// begin with `folder/billing%2F`. `purge_after` also needs `s3:DeleteObject`, or in a SAS the permission to delete.
+/// You can limit these rights to the folder. With `prefix=billing` in the URL or the `Config`, the client uses only
+/// objects whose names begin with `folder/billing%2F`. `purge_after` also needs `s3:DeleteObject`, or in a SAS the
+/// permission to delete.
 pub fn driver() -> Driver {
     driver_for(None)
 }
 
-/// Like [`driver`], but with the program's own credentials. They don't apply to a URL with a key, or of another cloud, so a move can
-/// lead to another account.
+/// Like [`driver`], but with the program's own credentials. They don't apply to a URL with a key, or of another cloud,
+/// so a move can lead to another account.
 pub fn driver_with(credentials: ObjectCredentials) -> Driver {
     driver_for(Some(credentials))
 }
@@ -84,14 +86,16 @@ fn driver_for(own: Option<ObjectCredentials>) -> Driver {
 }
 
 impl ObjectRecordStore {
-    /// Connects to the bucket named in an `s3://`, `gs://` or `az://` URL, and checks that the store supports conditional writes.
+    /// Connects to the bucket named in an `s3://`, `gs://` or `az://` URL, and checks that the store supports
+    /// conditional writes.
     ///
     /// # Cancel safety
     /// Cancel-safe.
     ///
     /// # Errors
-    /// Fails if the URL is wrong, if there are no credentials, if the store does not reply within `op_timeout`, or if the bucket
-    /// does not exist. If the store does not support conditional writes, the error is [`ErrorKind::Unsupported`].
+    /// Fails if the URL is wrong, if there are no credentials, if the store does not reply within `op_timeout`, or if
+    /// the bucket does not exist. If the store does not support conditional writes, the error is
+    /// [`ErrorKind::Unsupported`].
     pub async fn connect(url: &StoreUrl) -> Result<Self> {
         Ok(Self::open(url, None, url.flag("create")?).await?.0)
     }
@@ -102,7 +106,8 @@ impl ObjectRecordStore {
     /// Cancel-safe.
     ///
     /// # Errors
-    /// The same errors as [`ObjectRecordStore::connect`]. Also fails if `credentials` are for another cloud than the URL.
+    /// The same errors as [`ObjectRecordStore::connect`]. Also fails if `credentials` are for another cloud than the
+    /// URL.
     pub async fn connect_with_credentials(url: &StoreUrl, credentials: ObjectCredentials) -> Result<Self> {
         Ok(Self::open(url, Some(credentials), url.flag("create")?).await?.0)
     }

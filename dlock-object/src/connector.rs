@@ -29,7 +29,8 @@ pub(crate) struct Outcome {
     pub(crate) refusal: OnceLock<Refusal>,
 }
 
-/// The clients follow no redirects. A redirect can turn a write into a read of some other page, which would look like a successful write.
+/// The clients follow no redirects. A redirect can turn a write into a read of some other page, which would look like a
+/// successful write.
 #[derive(Clone, Debug)]
 pub(crate) struct Connector {
     client: Arc<dlock_http::HttpClient>,
@@ -97,8 +98,9 @@ impl Connector {
     async fn send(&self, mut request: Request<Bytes>, outcome: &Outcome) -> Result<Reply, HttpError> {
         let is_conditional = ["if-match", "if-none-match"].iter().any(|name| request.headers().contains_key(*name));
         if is_conditional && request.method() == "PUT" {
-            // MinIO closes the connection when it refuses a write. With an `Expect` header in the request, MinIO warns the client that
-            // it will close the connection. Without the header, the client would reuse the connection, and its next request would fail.
+            // MinIO closes the connection when it refuses a write. With an `Expect` header in the request, MinIO warns
+            // the client that it will close the connection. Without the header, the client would reuse the
+            // connection, and its next request would fail.
             request.headers_mut().insert("expect", HeaderValue::from_static("100-continue"));
         }
         let path = request.uri().path().to_owned();

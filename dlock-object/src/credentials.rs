@@ -13,8 +13,8 @@ use std::time::Duration;
 /// Fetches credentials of type `C`, and caches them.
 pub(crate) type Provider<C> = Arc<dyn CredentialProvider<Credential = C>>;
 
-/// A program's own source of credentials, as a provider of `object_store`. A background task asks the provider every two seconds, so it should
-/// answer from a cache, and renew its credentials some minutes before they expire.
+/// A program's own source of credentials, as a provider of `object_store`. A background task asks the provider every
+/// two seconds, so it should answer from a cache, and renew its credentials some minutes before they expire.
 #[derive(Clone)]
 #[non_exhaustive]
 pub enum ObjectCredentials {
@@ -55,7 +55,8 @@ pub(crate) struct Login<C> {
 #[derive(Debug)]
 pub(crate) struct CredentialOutage(pub(crate) String);
 
-/// A provider of `object_store` does not tell when its credentials expire, but renews them when it is asked in their last minutes.
+/// A provider of `object_store` does not tell when its credentials expire, but renews them when it is asked in their
+/// last minutes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 impl<C: Send + Sync + 'static> Login<C> {
@@ -163,8 +164,8 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
     use tokio::sync::Semaphore;
 
-    /// A fake credential provider. Its credentials are numbers: 0 for the first call, 1 for the second call, and so on. Each reply needs a
-    /// permit.
+    /// A fake credential provider. Its credentials are numbers: 0 for the first call, 1 for the second call, and so on.
+    /// Each reply needs a permit.
     #[derive(Debug)]
     struct TokenServer {
         calls: AtomicUsize,

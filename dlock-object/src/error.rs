@@ -42,8 +42,8 @@ impl Refusal {
         self.is_throttled() || self.code == "RequestTimeout"
     }
 
-    /// Whether a conditional write failed because of a conflict with another client's write. That write may be earlier or concurrent.
-    /// `is_update` is `false` for a write that creates the object.
+    /// Whether a conditional write failed because of a conflict with another client's write. That write may be earlier
+    /// or concurrent. `is_update` is `false` for a write that creates the object.
     pub(crate) fn is_conflict(&self, is_update: bool) -> bool {
         match self.status {
             // In Azure, status 412 may also mean that someone has an Azure lease on the object.
@@ -99,7 +99,8 @@ impl Refusal {
                 "is in another region; add its region to the URL, such as region=eu-central-1",
             ),
             (412, _) => (ErrorKind::Unexpected, "has an Azure lease on this object; break the lease"),
-            // The service may have carried out the request. A 404 without a recognised error code may come from a proxy.
+            // The service may have carried out the request. A 404 without a recognised error code may come from a
+            // proxy.
             (404 | 408 | 500.., _) => {
                 return (ErrorKind::Unavailable, Effect::Unknown, "can't serve requests now; try again later");
             }
@@ -130,7 +131,8 @@ pub(crate) fn from_store(
     let rights = match provider {
         _ if advice != DENIED => "",
         Provider::S3 => {
-            " s3:GetObject, s3:PutObject and s3:ListBucket, and for a bucket with a KMS key also kms:GenerateDataKey and kms:Decrypt"
+            " s3:GetObject, s3:PutObject and s3:ListBucket, and for a bucket with a KMS key also kms:GenerateDataKey \
+             and kms:Decrypt"
         }
         Provider::Gcs => " the role roles/storage.objectUser, because replacing an object takes storage.objects.delete",
         Provider::Azure => {

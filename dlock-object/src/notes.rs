@@ -12,7 +12,8 @@ use object_store::UpdateVersion;
 use object_store::path::Path;
 use std::future::ready;
 
-/// The end of a note's name. A `+` in a key is escaped. At the start, the mark would be outside the rights for a prefix.
+/// The end of a note's name. A `+` in a key is escaped. At the start, the mark would be outside the rights for a
+/// prefix.
 const MARK: &str = "+note";
 /// The first line of a note's object.
 const HEADING: &str = "dlock note\n";

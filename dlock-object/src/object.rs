@@ -5,12 +5,12 @@ use dlock_core::record::Record;
 use object_store::path::Path;
 use percent_encoding::percent_decode_str;
 
-/// The maximum length of each segment of an object name, in bytes. Some servers, such as MinIO, store objects as files and need
-/// segments shorter than 255 bytes.
+/// The maximum length of each segment of an object name, in bytes. Some servers, such as MinIO, store objects as files
+/// and need segments shorter than 255 bytes.
 const MAX_SEGMENT: usize = 200;
 
-/// Characters that an object's name should not contain. Azure treats a backslash as a slash, and ignores trailing dots. A `+` at
-/// the end of a segment means that the key continues in the next segment.
+/// Characters that an object's name should not contain. Azure treats a backslash as a slash, and ignores trailing dots.
+/// A `+` at the end of a segment means that the key continues in the next segment.
 const ESCAPED: [(char, &str); 3] = [('+', "%2B"), ('\\', "%5C"), ('.', "%2E")];
 
 pub(crate) fn path_of(folder: &str, key: &LockKey) -> Path {
@@ -33,8 +33,8 @@ pub(crate) fn key_of(folder: &str, path: &Path) -> Option<LockKey> {
 
 /// Returns the record's JSON, with two more fields at the beginning.
 ///
-/// The `lock` field is only informational. The `write` field is random, so that each write has its own version (rule E2). In S3,
-/// an object's version is a hash of its content.
+/// The `lock` field is only informational. The `write` field is random, so that each write has its own version (rule
+/// E2). In S3, an object's version is a hash of its content.
 pub(crate) fn content(key: &LockKey, record: &Record) -> String {
     let lock = key.as_str().replace('\\', "\\\\").replace('"', "\\\"");
     let write = dlock_core::backend::random_id();

@@ -1,5 +1,5 @@
-//! Checks that the client may use the bucket, and that the store supports conditional writes. Without conditional writes, two
-//! clients could hold the same lock.
+//! Checks that the client may use the bucket, and that the store supports conditional writes. Without conditional
+//! writes, two clients could hold the same lock.
 
 use crate::bucket::Bucket;
 use crate::config::Settings;
@@ -20,7 +20,8 @@ fn wrong_version() -> UpdateVersion {
     UpdateVersion { e_tag: Some("\"00000000000000000000000000000000\"".to_owned()), version: Some("1".to_owned()) }
 }
 
-/// Returns a path under the client's prefix that no lock uses. Lock objects never have such a name, because a `+` in a key is escaped.
+/// Returns a path under the client's prefix that no lock uses. Lock objects never have such a name, because a `+` in a
+/// key is escaped.
 fn path(settings: &Settings, name: &str) -> Result<Path> {
     let prefix = settings.prefix.as_ref().and_then(|prefix| LockKey::new(format!("{prefix}/")).ok());
     let start = prefix.map_or_else(
@@ -31,7 +32,8 @@ fn path(settings: &Settings, name: &str) -> Result<Path> {
         .map_err(|error| Error::new(ErrorKind::InvalidConfig, "the URL's folder is not valid").with_source(error))
 }
 
-/// Returns `false` if the client may only read. Such a client can list locks, and must call [`probe_writes`] before each write.
+/// Returns `false` if the client may only read. Such a client can list locks, and must call [`probe_writes`] before
+/// each write.
 pub(crate) async fn probe(bucket: &dyn Bucket, requester: &Requester, settings: &Settings) -> Result<bool> {
     let answer_by = requester.clock.now() + settings.op_timeout;
     let reads = requester.connector.pauses.repeat(answer_by, || check_rights(bucket, requester, settings, answer_by));
@@ -71,11 +73,11 @@ async fn check_rights(
     reply.into_output(&settings.bucket_description()).map(drop)
 }
 
-/// Sends two writes that the store must refuse: one tries to create an object that already exists, and the other expects the wrong
-/// version.
+/// Sends two writes that the store must refuse: one tries to create an object that already exists, and the other
+/// expects the wrong version.
 ///
-/// Each client writes to one of 256 objects, chosen at random. This is because many clients may start at once, and some services accept
-/// only one write per second for each object.
+/// Each client writes to one of 256 objects, chosen at random. This is because many clients may start at once, and some
+/// services accept only one write per second for each object.
 async fn check_conditions(
     bucket: &dyn Bucket,
     requester: &Requester,
@@ -92,7 +94,8 @@ async fn check_conditions(
         return Ok(());
     };
     let message = format!(
-        "{} ignores the condition {ignored} of writes, so two clients could hold one lock; update the server, or use another store",
+        "{} ignores the condition {ignored} of writes, so two clients could hold one lock; update the server, or use \
+         another store",
         settings.bucket_description()
     );
     Err(Error::new(ErrorKind::Unsupported, message))

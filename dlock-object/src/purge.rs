@@ -1,4 +1,5 @@
-//! Finds and deletes the objects of unused locks. A lifecycle rule can't do that, because it would also delete notes and parked locks.
+//! Finds and deletes the objects of unused locks. A lifecycle rule can't do that, because it would also delete notes
+//! and parked locks.
 
 use crate::object::path_of;
 use crate::probe::probe_deletions;
@@ -29,7 +30,8 @@ impl Purge for ObjectRecordStore {
                 let (Some(object), Some(reading)) = this.get(&path, this.default_answer_by()).await? else {
                     return Ok(None);
                 };
-                // A client may have written the object since the listing. `object_store` reports a missing time as 1970.
+                // A client may have written the object since the listing. `object_store` reports a missing time as
+                // 1970.
                 let is_unused = object.written > UNIX_EPOCH && reading.age_of(object.written) > unused_for;
                 let snapshot = Snapshot::decode(Some((object.version, object.content)), Some(reading));
                 Ok(snapshot.ok().filter(|_| is_unused).map(|snapshot| (key, snapshot)))

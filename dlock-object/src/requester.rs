@@ -48,8 +48,8 @@ pub(crate) struct Requester {
 }
 
 impl Requester {
-    /// Like [`Requester::send`], but repeats the request once if the connection was closed or the service has failed. Use this function
-    /// only for requests that are safe to repeat.
+    /// Like [`Requester::send`], but repeats the request once if the connection was closed or the service has failed.
+    /// Use this function only for requests that are safe to repeat.
     ///
     /// A server may close an idle connection just as the client starts to use it.
     pub(crate) async fn send_twice<T: Send, F>(
@@ -84,8 +84,8 @@ impl Requester {
         retry_throttled(&self.clock, answer_by, is_throttled, || self.send_authorized(answer_by, &send)).await
     }
 
-    /// Like [`Requester::send`], but does not repeat a throttled request. If the service rejects the credentials, the request is
-    /// sent once more with new ones.
+    /// Like [`Requester::send`], but does not repeat a throttled request. If the service rejects the credentials, the
+    /// request is sent once more with new ones.
     pub(crate) async fn send_authorized<T: Send, F>(
         &self,
         answer_by: Moment,

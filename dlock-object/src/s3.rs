@@ -130,7 +130,8 @@ fn standard_login(builder: &AmazonS3Builder, region: &str) -> Login<AwsCredentia
     if builder.get_config_value(&Key::StsEndpoint).is_none() {
         builder = builder.with_config(Key::StsEndpoint, format!("https://sts.{region}.{}", domain_of(region)));
     }
-    let advice = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or build with the feature aws-credentials for profiles and SSO";
+    let advice = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or build with the feature aws-credentials for \
+                  profiles and SSO";
     Login::from_providers(advice, move || Ok(builder.clone().build()?.credentials().clone()))
 }
 

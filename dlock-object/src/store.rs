@@ -32,21 +32,24 @@ pub type ObjectBackend = RecordBackend<ObjectRecordStore>;
 ///
 /// # Format
 ///
-/// Each lock is one JSON object, named `folder/` and the percent-encoded key. When it connects, a client also writes an object such as
-/// `folder/+probe-3f`. A note, such as a job's history, is the object `folder/NAME+note`, whose first line is `dlock note`.
+/// Each lock is one JSON object, named `folder/` and the percent-encoded key. When it connects, a client also writes an
+/// object such as `folder/+probe-3f`. A note, such as a job's history, is the object `folder/NAME+note`, whose first
+/// line is `dlock note`.
 ///
 /// # Unused locks
 ///
-/// A client with `purge_after` first tests whether the store checks the condition of a deletion. If not, it deletes nothing, and logs a
-/// warning.
+/// A client with `purge_after` first tests whether the store checks the condition of a deletion. If not, it deletes
+/// nothing, and logs a warning.
 ///
-/// **A lifecycle rule for the whole folder also deletes notes**: a finished job then runs again, and a move loses its switch. If your store
-/// can't purge, limit the rule to keys that no job uses, such as `folder/orders%2F`, and to objects that are older than seven days.
+/// **A lifecycle rule for the whole folder also deletes notes**: a finished job then runs again, and a move loses its
+/// switch. If your store can't purge, limit the rule to keys that no job uses, such as `folder/orders%2F`, and to
+/// objects that are older than seven days.
 ///
 /// # Tests on the services
 ///
-/// The tests run on gofakes3, MinIO, fake-gcs-server and Azurite, not on the services. To run them on your bucket, set `DLOCK_TEST_S3_URL`,
-/// `DLOCK_TEST_GCS_URL` or `DLOCK_TEST_AZURE_URL` to an unused folder, and run `cargo test -p dlock-object --test conformance`.
+/// The tests run on gofakes3, MinIO, fake-gcs-server and Azurite, not on the services. To run them on your bucket, set
+/// `DLOCK_TEST_S3_URL`, `DLOCK_TEST_GCS_URL` or `DLOCK_TEST_AZURE_URL` to an unused folder, and run `cargo test -p
+/// dlock-object --test conformance`.
 #[derive(Clone, Debug)]
 pub struct ObjectRecordStore(pub(crate) Arc<StoreInner>, pub(crate) Purger);
 
@@ -124,7 +127,8 @@ impl ObjectRecordStore {
         Ok((Some(reply.into_output(&this.bucket_description)?), reading))
     }
 
-    /// Reads the object after a write of `content` has met a conflict. A proxy, or the service itself, may have sent that write twice.
+    /// Reads the object after a write of `content` has met a conflict. A proxy, or the service itself, may have sent
+    /// that write twice.
     async fn after_conflict(&self, path: &Path, content: &str, answer_by: Moment) -> SwapOutcome<UpdateVersion> {
         match self.get(path, answer_by).await {
             Ok((Some(object), reading)) if object.content == content.as_bytes() => {
@@ -135,7 +139,8 @@ impl ObjectRecordStore {
         }
     }
 
-    /// Lists the objects whose names are a key under `prefix`, followed by `mark`. Returns each key, and the time since the last write.
+    /// Lists the objects whose names are a key under `prefix`, followed by `mark`. Returns each key, and the time since
+    /// the last write.
     pub(crate) fn pages_of_keys(
         &self,
         prefix: &str,

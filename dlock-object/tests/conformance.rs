@@ -1,11 +1,11 @@
-//! Runs the conformance suite against a server of each kind. By default, the suite runs all test cases on gofakes3, and skips the
-//! slow cases on the other servers. To run all cases on every server, set `DLOCK_CONFORMANCE_QUICK=0`.
+//! Runs the conformance suite against a server of each kind. By default, the suite runs all test cases on gofakes3, and
+//! skips the slow cases on the other servers. To run all cases on every server, set `DLOCK_CONFORMANCE_QUICK=0`.
 //!
-//! MinIO runs only with `cargo xtask test --full`, or with `DLOCK_OBJECT_TEST_SERVER=minio`. It ignores `If-Match` for a
-//! missing object, so a whole run skips the two cases that check this.
+//! MinIO runs only with `cargo xtask test --full`, or with `DLOCK_OBJECT_TEST_SERVER=minio`. It ignores `If-Match` for
+//! a missing object, so a whole run skips the two cases that check this.
 //!
-//! With `DLOCK_TEST_S3_URL`, `DLOCK_TEST_GCS_URL` or `DLOCK_TEST_AZURE_URL`, the suite runs against the bucket at that URL
-//! instead.
+//! With `DLOCK_TEST_S3_URL`, `DLOCK_TEST_GCS_URL` or `DLOCK_TEST_AZURE_URL`, the suite runs against the bucket at that
+//! URL instead.
 #![allow(clippy::unwrap_used)]
 
 mod support;
@@ -37,8 +37,9 @@ const SERVERS: [(&str, ObjectServerKind, Option<&str>); 4] = [
     ("azure", ObjectServerKind::Azure, Some("AZURE")),
 ];
 
-/// `Restart` needs a server that keeps its data when it is killed. `Processes`, `Proxy` and `Twice` only work on a server started by
-/// this test. A quick run skips these four faults, as well as `RecordStore`. `Bucket::faults` relies on this order.
+/// `Restart` needs a server that keeps its data when it is killed. `Processes`, `Proxy` and `Twice` only work on a
+/// server started by this test. A quick run skips these four faults, as well as `RecordStore`. `Bucket::faults` relies
+/// on this order.
 const FAULTS: [Fault; 9] = [
     Fault::Restart,
     Fault::Processes,
@@ -51,7 +52,8 @@ const FAULTS: [Fault; 9] = [
     Fault::Leftovers,
 ];
 
-/// Omits `Processes`, because one of its cases sets a client's clock back an hour. MinIO would then reject that client's signatures.
+/// Omits `Processes`, because one of its cases sets a client's clock back an hour. MinIO would then reject that
+/// client's signatures.
 const MINIO_FAULTS: [Fault; 10] = [
     Fault::Restart,
     Fault::Proxy,
@@ -104,8 +106,8 @@ impl Bucket {
     }
 
     async fn remove(&self, records: Vec<(LockKey, Record)>) -> Result<()> {
-        // Wait until the server's clock has passed the last token, which is a timestamp. Otherwise, the next token could be
-        // smaller (rule F1).
+        // Wait until the server's clock has passed the last token, which is a timestamp. Otherwise, the next token
+        // could be smaller (rule F1).
         let last = records.iter().map(|(_, record)| record.last_token).max().unwrap_or_default();
         let past = SystemTime::UNIX_EPOCH + Duration::from_micros(last);
         if let Ok(left) = past.duration_since(SystemTime::now()) {
@@ -122,7 +124,8 @@ impl Bucket {
     }
 }
 
-/// How often waiters poll. Azure's test server has one thread, which a dozen quick waiters would take from the other cases.
+/// How often waiters poll. Azure's test server has one thread, which a dozen quick waiters would take from the other
+/// cases.
 fn poll(kind: ObjectServerKind) -> &'static str {
     if kind == ObjectServerKind::Azure { "250ms" } else { "50ms" }
 }

@@ -1,6 +1,7 @@
 //! Compares the ways to deploy Redis: `cargo bench -p dlock-redis`.
 //!
-//! Each task acquires and releases a lock of its own. The deployments take turns, so that the load of the machine affects them equally.
+//! Each task acquires and releases a lock of its own. The deployments take turns, so that the load of the machine
+//! affects them equally.
 #![allow(clippy::unwrap_used)]
 
 use dlock_core::Locks;

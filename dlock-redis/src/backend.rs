@@ -42,32 +42,34 @@ use std::time::Duration;
 /// | `{name}⇥queue`, `{name}⇥waiters` | the order and the settings of the waiters |
 /// | `{name}⇥withdrawn` | the ids of cancelled requests, of renewals of tickets, and a mark of their last step, so that a late request does no harm |
 ///
-/// The braces are a hash tag, which keeps the keys of a lock in one slot of a cluster. If the name contains a `}`, these keys begin with
-/// `name⇥⇥`. If such a name has no hash tag of its own, a cluster with several shards gets a computed tag in front of these keys.
+/// The braces are a hash tag, which keeps the keys of a lock in one slot of a cluster. If the name contains a `}`,
+/// these keys begin with `name⇥⇥`. If such a name has no hash tag of its own, a cluster with several shards gets a
+/// computed tag in front of these keys.
 ///
-/// A value that begins with `~v`, a number and `|` belongs to a newer version of dlock. The client reports `Unsupported`, and keeps the
-/// value.
+/// A value that begins with `~v`, a number and `|` belongs to a newer version of dlock. The client reports
+/// `Unsupported`, and keeps the value.
 ///
-/// A note, such as the history of a job, is the string key `name⇥note` with the value `note|` and its text. It has no TTL.
+/// A note, such as the history of a job, is the string key `name⇥note` with the value `note|` and its text. It has no
+/// TTL.
 ///
-/// A release grants the lock to the first waiter and notifies it, and the waiter confirms the grant. So the lock is idle for two round
-/// trips.
+/// A release grants the lock to the first waiter and notifies it, and the waiter confirms the grant. So the lock is
+/// idle for two round trips.
 ///
 /// # Listing
 ///
-/// A listing reads the beginning of each string under the prefix. With `CLIENT NO-TOUCH` (Redis 7.2, Valkey), this does not change the
-/// order of eviction. Otherwise, the client logs a warning, and reads only keys that could be locks: those that expire within two days and,
-/// before Redis 7.2, have more than 44 bytes.
+/// A listing reads the beginning of each string under the prefix. With `CLIENT NO-TOUCH` (Redis 7.2, Valkey), this does
+/// not change the order of eviction. Otherwise, the client logs a warning, and reads only keys that could be locks:
+/// those that expire within two days and, before Redis 7.2, have more than 44 bytes.
 ///
 /// `dlock exporter` spreads its scan over time, and measures its cost with `TIME`.
 ///
 /// # Other clients' values
 ///
-/// `dlock show` shows the lock of another client, but `dlock ls` lists it only while a dlock client waits. Its holder id is `other-` and a
-/// hash of the value, because the value may be secret.
+/// `dlock show` shows the lock of another client, but `dlock ls` lists it only while a dlock client waits. Its holder
+/// id is `other-` and a hash of the value, because the value may be secret.
 ///
-/// A value without an expiry has `HolderInfo::is_foreign_data`. `dlock break` deletes it only with `--force`, but it can't tell data that
-/// expires from a lock.
+/// A value without an expiry has `HolderInfo::is_foreign_data`. `dlock break` deletes it only with `--force`, but it
+/// can't tell data that expires from a lock.
 #[derive(Clone, Debug)]
 pub struct RedisBackend {
     connection: Arc<Connection>,
@@ -164,7 +166,8 @@ impl LockBackend for RedisBackend {
                 }
                 Answer::Held(lock) | Answer::Waiting(lock, _) => Ok(Attempt::Held(lock)),
                 Answer::Disagrees(other) => Err(request.mode_conflict(other)),
-                // An earlier request with this id got the lock, but the lock was forcibly released before the reply arrived.
+                // An earlier request with this id got the lock, but the lock was forcibly released before the reply
+                // arrived.
                 Answer::Gone => {
                     request.restart_with_new_id();
                     continue;
@@ -239,7 +242,8 @@ impl LockBackend for RedisBackend {
 
     async fn break_lock(&self, key: &LockKey, holder: &HolderId) -> Result<bool> {
         let answer_by = self.clock().now() + LocksBuilder::OP_TIMEOUT;
-        // The holder's TTL is unknown here, so use the default TTL. The server rejects late `acquire` requests for that long.
+        // The holder's TTL is unknown here, so use the default TTL. The server rejects late `acquire` requests for that
+        // long.
         let operation = Operation::Remove { ignore_for: Ttl::DEFAULT.get() };
         // A failover does not repeat this call, because another program may use its id again.
         Ok(self.connection.call(Call { key: key.clone(), id: holder.clone(), operation }, answer_by).await?

@@ -15,7 +15,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Connects a [`RedisBackend`] with settings that a URL can't hold: a program's own `redis` client, or a function that supplies passwords.
+/// Connects a [`RedisBackend`] with settings that a URL can't hold: a program's own `redis` client, or a function that
+/// supplies passwords.
 ///
 /// ```no_run
 /// # mod dlocks { pub use dlock_redis as redis; pub fn registry() -> dlock_core::Registry { dlock_core::Registry::new() } }
@@ -64,8 +65,8 @@ impl RedisBuilder {
         Ok(Self { op_timeout, wait_replicas, is_read_only: url.is_read_only(), ..Self::new(dialer, entry) })
     }
 
-    /// Takes the address, the database, the credentials and the TLS settings from a client of the `redis` crate. The address may be any
-    /// node of a cluster. The backend opens its own connections.
+    /// Takes the address, the database, the credentials and the TLS settings from a client of the `redis` crate. The
+    /// address may be any node of a cluster. The backend opens its own connections.
     ///
     /// # Errors
     /// [`InvalidConfig`](dlock_core::ErrorKind::InvalidConfig) if the address is neither TCP nor a Unix socket.
@@ -74,8 +75,8 @@ impl RedisBuilder {
         Ok(Self::new(dialer, Entry::Seeds(vec![address])))
     }
 
-    /// Asks these Sentinels for the primary of `service`. The builder's own address is then unused, but its other settings apply to
-    /// the primary.
+    /// Asks these Sentinels for the primary of `service`. The builder's own address is then unused, but its other
+    /// settings apply to the primary.
     ///
     /// # Errors
     /// [`InvalidConfig`](dlock_core::ErrorKind::InvalidConfig) if `sentinels` is empty.
@@ -88,8 +89,8 @@ impl RedisBuilder {
         Ok(self)
     }
 
-    /// Calls `provider` before each new connection, for passwords that expire, such as the access tokens of a cloud. If the server
-    /// closes a connection whose token has expired, the backend connects again and keeps its locks.
+    /// Calls `provider` before each new connection, for passwords that expire, such as the access tokens of a cloud. If
+    /// the server closes a connection whose token has expired, the backend connects again and keeps its locks.
     pub fn credentials<F, E>(mut self, provider: impl Fn() -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<Credentials, E>> + Send + 'static,
@@ -99,21 +100,22 @@ impl RedisBuilder {
         self
     }
 
-    /// A grant or a renewal counts only when this many replicas have it. The default is 0. The [crate documentation](crate#replicas)
-    /// says what this gives.
+    /// A grant or a renewal counts only when this many replicas have it. The default is 0. The [crate
+    /// documentation](crate#replicas) says what this gives.
     pub fn wait_replicas(mut self, replicas: u16) -> Self {
         self.wait_replicas = replicas;
         self
     }
 
-    /// The time limit for opening a connection. Replicas get a fifth of this time to confirm a write. The default is 5 s.
+    /// The time limit for opening a connection. Replicas get a fifth of this time to confirm a write. The default is 5
+    /// s.
     pub fn op_timeout(mut self, op_timeout: Duration) -> Self {
         self.op_timeout = op_timeout;
         self
     }
 
-    /// Returns a driver that uses this builder's login, TLS, Sentinels and `wait_replicas` for each URL that names one of its servers.
-    /// See [`driver_with`].
+    /// Returns a driver that uses this builder's login, TLS, Sentinels and `wait_replicas` for each URL that names one
+    /// of its servers. See [`driver_with`].
     pub fn into_driver(self) -> Driver {
         driver_that(move |of_url| Ok(self.apply_to(of_url)))
     }
@@ -160,17 +162,19 @@ impl fmt::Debug for RedisBuilder {
 }
 
 impl RedisBackend {
-    /// Connects to a server, a cluster, or the primary that Sentinels name. The [crate documentation](crate#url) lists the forms of the URL.
+    /// Connects to a server, a cluster, or the primary that Sentinels name. The [crate documentation](crate#url) lists
+    /// the forms of the URL.
     ///
     /// # Cancel safety
     /// Cancel-safe.
     ///
     /// # Errors
     /// - [`Unavailable`](dlock_core::ErrorKind::Unavailable): the server does not reply within the URL's `op_timeout`.
-    /// - [`Unauthorized`](dlock_core::ErrorKind::Unauthorized): the server rejects the credentials, or the user may not subscribe,
-    ///   publish or run scripts.
-    /// - [`InvalidConfig`](dlock_core::ErrorKind::InvalidConfig): the URL is wrong, or leads to a replica or another wrong kind of server.
-    ///   The error for a replica is [passing](dlock_core::Error::is_passing), because a failover may be its cause.
+    /// - [`Unauthorized`](dlock_core::ErrorKind::Unauthorized): the server rejects the credentials, or the user may not
+    ///   subscribe, publish or run scripts.
+    /// - [`InvalidConfig`](dlock_core::ErrorKind::InvalidConfig): the URL is wrong, or leads to a replica or another
+    ///   wrong kind of server. The error for a replica is [passing](dlock_core::Error::is_passing), because a failover
+    ///   may be its cause.
     /// - [`Unsupported`](dlock_core::ErrorKind::Unsupported): the server lacks RESP3 or scripts.
     pub async fn connect(url: &StoreUrl) -> Result<Self> {
         RedisBuilder::from_url(url)?.connect().await
@@ -188,12 +192,13 @@ impl RedisBackend {
     }
 }
 
-/// The driver for Redis and Valkey URLs. The schemes that begin with `rediss` need the cargo feature `tls` or `tls-no-provider`.
+/// The driver for Redis and Valkey URLs. The schemes that begin with `rediss` need the cargo feature `tls` or
+/// `tls-no-provider`.
 ///
 /// # Servers
 ///
-/// Connecting fails for a server without RESP3 or Lua scripts, a replica, a Sentinel that is addressed as a server, and several hosts that
-/// are not a cluster.
+/// Connecting fails for a server without RESP3 or Lua scripts, a replica, a Sentinel that is addressed as a server, and
+/// several hosts that are not a cluster.
 ///
 /// | server | status |
 /// |---|---|
@@ -206,12 +211,13 @@ impl RedisBackend {
 ///
 /// # Permissions
 ///
-/// The crate's front page lists the usual permissions. Only a cluster needs `+cluster|slots` (in Redis 6.2, write `+cluster`). Without
-/// `+info`, the client can't warn of eviction. Permission to publish on `dlock:*` is not enough to take a lock, because a message only
-/// prompts a waiter to ask again.
+/// The crate's front page lists the usual permissions. Only a cluster needs `+cluster|slots` (in Redis 6.2, write
+/// `+cluster`). Without `+info`, the client can't warn of eviction. Permission to publish on `dlock:*` is not enough to
+/// take a lock, because a message only prompts a waiter to ask again.
 ///
-/// A user that only looks, as `dlock ls`, `show`, `jobs` and `exporter` do, needs `%R~billing/* %R~{billing/* +@read`, with
-/// `+cluster|slots` in a cluster and `+select` outside database 0. Also grant `+time +client|no-touch`: see [`RedisBackend`].
+/// A user that only looks, as `dlock ls`, `show`, `jobs` and `exporter` do, needs `%R~billing/* %R~{billing/* +@read`,
+/// with `+cluster|slots` in a cluster and `+select` outside database 0. Also grant `+time +client|no-touch`: see
+/// [`RedisBackend`].
 ///
 /// For a password that expires, a program can pass a function to [`RedisBuilder::credentials`].
 ///
@@ -230,8 +236,8 @@ pub fn driver() -> Driver {
 
 /// Like [`driver`], but with the login, the TLS settings and the TCP settings of a program's own client.
 ///
-/// The URL alone selects the locks, also the database. The client's settings apply only if the URL has the client's host and port, so the
-/// other server of a move never gets its password.
+/// The URL alone selects the locks, also the database. The client's settings apply only if the URL has the client's
+/// host and port, so the other server of a move never gets its password.
 ///
 /// ```no_run
 /// # mod dlocks { pub use {dlock_core::*, dlock_redis as redis}; pub fn registry() -> Registry { Registry::new() } }
@@ -240,7 +246,8 @@ pub fn driver() -> Driver {
 /// }
 /// ```
 ///
-/// If that client uses TLS and the process has no crypto provider yet, dlock installs one, because the `redis` crate needs it.
+/// If that client uses TLS and the process has no crypto provider yet, dlock installs one, because the `redis` crate
+/// needs it.
 pub fn driver_with(client: Client) -> Driver {
     driver_that(move |of_url| Ok(RedisBuilder::from_client(&client)?.apply_to(of_url)))
 }

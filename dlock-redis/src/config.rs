@@ -92,7 +92,8 @@ fn database(url: &StoreUrl, in_path: &str) -> Result<u16> {
     let number = |text: &str| (!text.is_empty()).then(|| text.parse::<u16>()).transpose();
     let in_path = number(in_path).map_err(|_| {
         Error::invalid_config(
-            "the path of a redis URL must be the number of a database; write redis://host:port/0, and ?prefix=name for a namespace",
+            "the path of a redis URL must be the number of a database; write redis://host:port/0, and ?prefix=name \
+             for a namespace",
         )
     })?;
     let in_parameter = number(url.param("db").unwrap_or_default()).map_err(|_| {

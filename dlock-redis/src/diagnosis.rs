@@ -74,11 +74,14 @@ fn check_partition(diagnosis: &mut Diagnosis, min_replicas: Option<String>) {
     match min_replicas.as_deref() {
         Some("0") => diagnosis.warn(
             "partition",
-            "a primary that is cut off keeps granting locks to clients that reach only its Sentinel; set min-replicas-to-write 1 on all \
-             servers, or wait_replicas in the URL",
+            "a primary that is cut off keeps granting locks to clients that reach only its Sentinel; set \
+             min-replicas-to-write 1 on all servers, or wait_replicas in the URL",
         ),
-        Some(_) => diagnosis.ok("partition", "a primary that is cut off from its replicas stops after min-replicas-max-lag"),
-        None => diagnosis.unknown("partition", "the user may not run CONFIG; check that min-replicas-to-write is at least 1"),
+        Some(_) => {
+            diagnosis.ok("partition", "a primary that is cut off from its replicas stops after min-replicas-max-lag")
+        }
+        None => diagnosis
+            .unknown("partition", "the user may not run CONFIG; check that min-replicas-to-write is at least 1"),
     }
 }
 
@@ -104,7 +107,8 @@ fn check_persistence(diagnosis: &mut Diagnosis, infos: &[Info], fsync_policies: 
     match infos.iter().map(|info| info.get::<u8>("aof_enabled")).min().flatten() {
         Some(0) => diagnosis.warn(
             "persistence",
-            "a restart forgets held locks, and grants them again; set appendonly yes and appendfsync always, or check fencing tokens",
+            "a restart forgets held locks, and grants them again; set appendonly yes and appendfsync always, or check \
+             fencing tokens",
         ),
         Some(_) => match fsync_policies.map(|policies| policies.iter().all(|policy| policy == "always")) {
             Some(true) => diagnosis.ok("persistence", "each grant is on disk before it counts"),

@@ -57,8 +57,8 @@ pub(crate) fn is_unknown_script(error: &RedisError) -> bool {
     error.kind() == Kind::Server(ServerErrorKind::NoScript)
 }
 
-/// Returns `true` if the server refused the request because the server is not the primary or the credentials are no longer valid. A refused
-/// request has no effect.
+/// Returns `true` if the server refused the request because the server is not the primary or the credentials are no
+/// longer valid. A refused request has no effect.
 pub(crate) fn needs_reconnect(error: &RedisError) -> bool {
     matches!(
         error.code(),
@@ -118,7 +118,8 @@ pub(crate) fn from_redis(error: RedisError) -> Error {
         let message = format!("the server refused the command {name}, which the lock's script needs; {advice}");
         return Error::new(kind, message).with_effect(effect).with_source(error);
     }
-    // The server repeats the arguments of an unknown command, and those of `HELLO` include the password. So leave out the source.
+    // The server repeats the arguments of an unknown command, and those of `HELLO` include the password. So leave out
+    // the source.
     match unknown_command(&error).as_deref() {
         None => {}
         Some("HELLO") => return Error::new(kind, NO_RESP3),
@@ -132,15 +133,18 @@ pub(crate) fn from_redis(error: RedisError) -> Error {
     }
     let message = match kind {
         ErrorKind::Corrupt => {
-            "the key does not contain a lock of dlock, but other data or a lock that dlock can't share, such as Redisson's hash; give all \
-             clients a prefix, and because that excludes no other library, hold both locks for as long as such a library runs"
+            "the key does not contain a lock of dlock, but other data or a lock that dlock can't share, such as \
+             Redisson's hash; give all clients a prefix, and because that excludes no other library, hold both locks \
+             for as long as such a library runs"
         }
         ErrorKind::Unauthorized => {
-            "the server refused the credentials, or the user lacks a permission; locks need their keys (~), \
-             the channels &dlock:* and the commands +@scripting +@read +@write +@fast +@pubsub +@connection +scan +cluster|slots"
+            "the server refused the credentials, or the user lacks a permission; locks need their keys (~), the \
+             channels &dlock:* and the commands +@scripting +@read +@write +@fast +@pubsub +@connection +scan \
+             +cluster|slots"
         }
         ErrorKind::Unsupported if error.code() == Some(NEWER) => {
-            "a newer version of dlock has written this lock in a format that this version can't read; upgrade this client"
+            "a newer version of dlock has written this lock in a format that this version can't read; upgrade this \
+             client"
         }
         ErrorKind::Unsupported => NO_RESP3,
         ErrorKind::Unavailable if is_unreplicated(&error) => {
@@ -150,7 +154,8 @@ pub(crate) fn from_redis(error: RedisError) -> Error {
             "the server's memory is full; free some, or raise maxmemory"
         }
         ErrorKind::Unavailable if error.code() == Some("MOVED") => {
-            "the lock is on another node of a cluster; check that the user may run CLUSTER SLOTS, and that the nodes agree"
+            "the lock is on another node of a cluster; check that the user may run CLUSTER SLOTS, and that the nodes \
+             agree"
         }
         ErrorKind::Unavailable if is_redirect(&error) => {
             "the cluster is moving this lock's slot; try again, and finish the move if it is stuck"
@@ -163,7 +168,8 @@ pub(crate) fn from_redis(error: RedisError) -> Error {
         }
         ErrorKind::Unavailable => "the server did not answer, or can't serve requests now",
         ErrorKind::InvalidConfig if is_about_the_database(&error) => {
-            "the server does not have this database, and a cluster has only database 0; use ?prefix=name to separate locks"
+            "the server does not have this database, and a cluster has only database 0; use ?prefix=name to separate \
+             locks"
         }
         ErrorKind::InvalidConfig => {
             "the server rejected the settings of the connection; check the parameters of the URL"
@@ -181,8 +187,8 @@ pub(crate) fn most_telling(errors: Vec<Error>) -> Error {
 /// The error for a node whose address comes from the cluster, and not from the URL.
 pub(crate) fn unreachable_node(address: &Address, cause: &Error) -> Error {
     let message = format!(
-        "the cluster's node {address} can't be reached; if it is running, make it announce an address that clients can reach \
-         (cluster-announce-ip and cluster-announce-port)"
+        "the cluster's node {address} can't be reached; if it is running, make it announce an address that clients \
+         can reach (cluster-announce-ip and cluster-announce-port)"
     );
     let cause = cause.source().map_or_else(|| cause.to_string(), ToString::to_string);
     Error::new(ErrorKind::Unavailable, message).with_effect(Effect::NotApplied).with_source(cause)
@@ -203,7 +209,8 @@ pub(crate) fn runtime_ended() -> RedisError {
 /// The error for a reply that does not come from dlock's scripts.
 pub(crate) fn not_understood(what: &str) -> Error {
     let message = format!(
-        "the server's reply does not contain the {what}; check that the server is a Redis, and that only dlock writes the keys of its locks"
+        "the server's reply does not contain the {what}; check that the server is a Redis, and that only dlock writes \
+         the keys of its locks"
     );
     Error::new(ErrorKind::Corrupt, message).with_effect(Effect::Unknown)
 }

@@ -1,7 +1,7 @@
 //! Fencing for your own data in Redis. The server rejects reads and writes from a holder that has lost its lock.
 //!
-//! A holder can lose its lock without noticing. [`script`] adds a check to your own Lua script. If a newer holder has already
-//! read or written the data, the script fails and changes nothing. Use [`script`] for reads as well as writes:
+//! A holder can lose its lock without noticing. [`script`] adds a check to your own Lua script. If a newer holder has
+//! already read or written the data, the script fails and changes nothing. Use [`script`] for reads as well as writes:
 //!
 //! ```no_run
 //! # mod dlocks { pub use dlock_redis as redis; }
@@ -28,9 +28,9 @@
 //! # }
 //! ```
 //!
-//! Reads need the token as well. Once the server has seen the new holder's token, it rejects all requests from the previous
-//! holder. Otherwise, the previous holder could still write after the new holder has read the data. The new holder would then overwrite
-//! that change.
+//! Reads need the token as well. Once the server has seen the new holder's token, it rejects all requests from the
+//! previous holder. Otherwise, the previous holder could still write after the new holder has read the data. The new
+//! holder would then overwrite that change.
 //!
 //! You can run the script with any Redis client.
 
@@ -38,17 +38,17 @@ use dlock_core::FencingToken;
 use dlock_core::fence::StaleToken;
 use std::fmt::Display;
 
-/// Returns the source of a Lua script that checks a token and then runs `body`. If the token is stale, the script returns an
-/// error instead.
+/// Returns the source of a Lua script that checks a token and then runs `body`. If the token is stale, the script
+/// returns an error instead.
 ///
-/// `KEYS[1]` is the fence key: a separate key without a TTL that stores the largest token so far. `ARGV[1]` is the holder's token
-/// in decimal. The keys and arguments for `body` begin at index 2. The script returns the result of `body`. In a cluster, all
-/// keys need the same hash tag (`{tag}`).
+/// `KEYS[1]` is the fence key: a separate key without a TTL that stores the largest token so far. `ARGV[1]` is the
+/// holder's token in decimal. The keys and arguments for `body` begin at index 2. The script returns the result of
+/// `body`. In a cluster, all keys need the same hash tag (`{tag}`).
 ///
 /// If `body` fails, the fence key keeps its new value, which is harmless.
 ///
-/// Keep the fence key for as long as you keep the data. If Redis loses this key, for example by eviction, the script accepts
-/// every token.
+/// Keep the fence key for as long as you keep the data. If Redis loses this key, for example by eviction, the script
+/// accepts every token.
 pub fn script(body: &str) -> String {
     format!("{}{body}\n", include_str!("scripts/fence.lua"))
 }

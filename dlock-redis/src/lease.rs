@@ -30,7 +30,8 @@ pub(crate) struct RedisLease {
 }
 
 impl RedisLease {
-    /// Creates a `RedisLease` for a request that the server has granted. `sent` is the time at which the request was sent.
+    /// Creates a `RedisLease` for a request that the server has granted. `sent` is the time at which the request was
+    /// sent.
     pub(crate) fn new(
         connection: Arc<Connection>,
         request: &Request,
@@ -99,8 +100,9 @@ impl Lease for RedisLease {
     }
 
     fn fence_floor(&self) -> Option<FencingToken> {
-        // Holders of shared locks and permits send this number to the protected resource. It must be at least as large as the
-        // token of every earlier exclusive holder. All earlier tokens are smaller than this lease's token.
+        // Holders of shared locks and permits send this number to the protected resource. It must be at least as large
+        // as the token of every earlier exclusive holder. All earlier tokens are smaller than this lease's
+        // token.
         Some(if self.mode == Mode::Exclusive { self.token } else { FencingToken(self.token.0.saturating_sub(1)) })
     }
 
@@ -126,7 +128,8 @@ impl Lease for RedisLease {
                 Ok((is_held, is_held && deadline.extend(connection.clock().now(), valid_until(sent, ttl))))
             }
         };
-        // The renewal continues in the background after `answer_by`. On a slow connection, a late reply can then still extend the lease.
+        // The renewal continues in the background after `answer_by`. On a slow connection, a late reply can then still
+        // extend the lease.
         let Some(renewed) = clock.timeout_at(answer_by, self.connection.context.detached(renewal)).await else {
             self.connection.report_overdue(&self.key, begun);
             return Err(from_redis(no_answer()));

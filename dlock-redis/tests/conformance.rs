@@ -189,7 +189,8 @@ impl Harness for Redis {
     }
 }
 
-/// The short level tests one server, and a cluster without faults. `DLOCK_REDIS_TEST_ONLY=sentinel` selects one deployment.
+/// The short level tests one server, and a cluster without faults. `DLOCK_REDIS_TEST_ONLY=sentinel` selects one
+/// deployment.
 fn main() -> ExitCode {
     if let Ok(url) = std::env::var(URL) {
         return run("redis", || Ok(Redis::new(url, Vec::new(), 0, &[])));

@@ -74,8 +74,8 @@ fn malformed_tokens_and_fences_are_errors() {
     assert_eq!(raw.get::<_, u64>("{account}").unwrap(), 1);
 }
 
-/// Two lock holders each add 1 to an account balance. Both read the balance before either one writes it. Returns the final balance
-/// and the number of accepted writes.
+/// Two lock holders each add 1 to an account balance. Both read the balance before either one writes it. Returns the
+/// final balance and the number of accepted writes.
 fn add_twice(raw: &mut redis::Connection, with_fenced_reads: bool) -> (u64, usize) {
     let () = raw.del("{account}:fence").unwrap();
     let () = raw.set("{account}", 0).unwrap();

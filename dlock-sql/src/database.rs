@@ -18,8 +18,8 @@ pub trait SqlDatabase: Database + Dialect {
         Ok(Replication::default())
     }
 
-    /// Finishes connecting. `is_usual_session` is the answer to the statement `session`. Waiters in a record's queue poll if the
-    /// result is `None`.
+    /// Finishes connecting. `is_usual_session` is the answer to the statement `session`. Waiters in a record's queue
+    /// poll if the result is `None`.
     #[doc(hidden)]
     async fn start(table: &Arc<LockTable<Self>>, is_usual_session: bool) -> Result<Option<Listener>>;
 }

@@ -36,14 +36,14 @@ pub(crate) fn judge(reply: &Reply, table: &str, found: &Found, replication: &Rep
 
     if is_not("collation", &["C"]) {
         let advice = format!(
-            "the column key lacks COLLATE \"C\", so listings by prefix and the batches of earlier clients may read every row; at a quiet \
-             time, run ALTER TABLE {table} ALTER key TYPE text COLLATE \"C\""
+            "the column key lacks COLLATE \"C\", so listings by prefix and the batches of earlier clients may read \
+             every row; at a quiet time, run ALTER TABLE {table} ALTER key TYPE text COLLATE \"C\""
         );
         diagnosis.warn("collation", advice);
     } else if is_not("key_type", &["varbinary"]) {
         let advice = format!(
-            "the column key is not varbinary, so different keys may count as one, and batches may read every row; at a quiet time, run \
-             ALTER TABLE {table} MODIFY `key` varbinary(255)"
+            "the column key is not varbinary, so different keys may count as one, and batches may read every row; at \
+             a quiet time, run ALTER TABLE {table} MODIFY `key` varbinary(255)"
         );
         diagnosis.warn("collation", advice);
     }
@@ -68,8 +68,8 @@ pub(crate) fn judge(reply: &Reply, table: &str, found: &Found, replication: &Rep
         }
     }
     if replication.is_hidden {
-        let advice = "without the right PROCESS, this user can't see whether the server is a replica that allows writes; check that the \
-                      URL names the primary";
+        let advice = "without the right PROCESS, this user can't see whether the server is a replica that allows \
+                      writes; check that the URL names the primary";
         diagnosis.unknown("replica", advice);
     } else if is_not("sources", &["0"]) {
         diagnosis.warn("replica", "this server is a replica that allows writes; name the primary in the URL");

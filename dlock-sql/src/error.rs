@@ -60,7 +60,8 @@ pub(crate) fn classify(error: &sqlx::Error) -> (Problem, Effect) {
         sqlx::Error::Io(error) if error.kind() == Io::ReadOnlyFilesystem => (Problem::ReadOnly, NotApplied),
         // TLS errors occur before the client sends the first statement.
         sqlx::Error::Tls(_) => (Problem::Tls, NotApplied),
-        // `InvalidData` can mean that the driver rejected the server's certificate, or that an open TLS connection broke.
+        // `InvalidData` can mean that the driver rejected the server's certificate, or that an open TLS connection
+        // broke.
         sqlx::Error::Io(error) if error.kind() == Io::InvalidData => (Problem::Tls, Unknown),
         sqlx::Error::Io(_) | sqlx::Error::Protocol(_) | sqlx::Error::WorkerCrashed => (Problem::Busy, Unknown),
         sqlx::Error::Configuration(_) => (Problem::Options, NotApplied),
@@ -68,7 +69,8 @@ pub(crate) fn classify(error: &sqlx::Error) -> (Problem, Effect) {
     }
 }
 
-/// Whether the server is a Galera node that does not reach most of the others. A new connection may lead to another node.
+/// Whether the server is a Galera node that does not reach most of the others. A new connection may lead to another
+/// node.
 pub(crate) fn is_cut_off(error: &sqlx::Error) -> bool {
     mysql_number(error) == Some(1047)
 }
@@ -132,12 +134,13 @@ fn classify_postgres(state: &str) -> (Problem, Effect) {
         // There was a deadlock or a serialization failure.
         "40001" | "40P01" => (Problem::Conflict, NotApplied),
         "25006" => (Problem::ReadOnly, NotApplied),
-        // The server is starting up, the database accepts no connections, the statement waited too long for a row, or an idle session
-        // was closed.
+        // The server is starting up, the database accepts no connections, the statement waited too long for a row, or
+        // an idle session was closed.
         "55000" | "55P03" | "57P03" | "57P05" | "25P03" => (Problem::Busy, NotApplied),
         // The server has run out of disk space, memory or connections.
         state if state.starts_with("53") => (Problem::Busy, NotApplied),
-        // The server is shutting down, the statement was cancelled or took too long, or a pooler has lost its connection to the server.
+        // The server is shutting down, the statement was cancelled or took too long, or a pooler has lost its
+        // connection to the server.
         "57P01" | "57P02" | "57014" | "25P04" | "40003" => (Problem::Busy, Unknown),
         state if state.starts_with("08") || state.starts_with("58") => (Problem::Busy, Unknown),
         _ => (Problem::Other, Unknown),
@@ -158,11 +161,11 @@ fn classify_mysql(number: u16) -> (Problem, Effect) {
         1064 | 1093 | 1235 | 1305 | 3569 => (Problem::Unsupported, NotApplied),
         // `max_join_size` or `sql_safe_updates` forbids the statement.
         1104 | 1175 => (Problem::Unsupported, NotApplied),
-        // The row has changed or already exists, or there was a deadlock. A Galera cluster reports conflicts between its nodes as
-        // deadlocks, and Group Replication as a rollback during the commit.
+        // The row has changed or already exists, or there was a deadlock. A Galera cluster reports conflicts between
+        // its nodes as deadlocks, and Group Replication as a rollback during the commit.
         1020 | 1062 | 1213 | 3101 => (Problem::Conflict, NotApplied),
-        // The server is read-only. Privileged users can write even to a read-only server. To prevent this, dlock's insert
-        // statement tries to store NULL on such a server, which causes error 1048.
+        // The server is read-only. Privileged users can write even to a read-only server. To prevent this, dlock's
+        // insert statement tries to store NULL on such a server, which causes error 1048.
         1290 | 1792 | 1836 | 1048 => (Problem::ReadOnly, NotApplied),
         // A row lock wait timed out, a connection limit was reached, or the server ran out of disk space or memory.
         1205 | 3572 | 1040 | 1203 | 1226 | 1047 | 1021 | 1037 | 1038 | 1041 | 1114 | 1135 => {
@@ -179,8 +182,8 @@ fn classify_mysql(number: u16) -> (Problem, Effect) {
 }
 
 /// Follows the advice to update a table.
-pub(crate) const FOREIGN: &str = "(if it is another library's table, such as ShedLock's, name another one, and hold both locks for as \
-                                  long as that library runs)";
+pub(crate) const FOREIGN: &str = "(if it is another library's table, such as ShedLock's, name another one, and hold \
+                                  both locks for as long as that library runs)";
 
 /// The source of the failed statement. It determines what advice the error message gives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -198,8 +201,8 @@ pub(crate) fn explain(error: sqlx::Error, caller: Caller, table: &str, create: &
     let (problem, effect) = classify(&error);
     // The pool keeps trying while the server is down, starting or full. Its error names only its own time limit.
     if matches!(error, sqlx::Error::PoolTimedOut) {
-        let message = "the database accepted no connection in time; check that the server is running, that the URL has \
-                       its host and port, and that it has not reached max_connections";
+        let message = "the database accepted no connection in time; check that the server is running, that the URL \
+                       has its host and port, and that it has not reached max_connections";
         return Error::new(problem.kind(), message).with_effect(effect);
     }
     let io = if let sqlx::Error::Io(error) = &error { Some(error.kind()) } else { None };
@@ -213,8 +216,8 @@ pub(crate) fn explain(error: sqlx::Error, caller: Caller, table: &str, create: &
             format!("this user may not create or change the table {table}; let another user run: {create}")
         }
         Problem::Right => format!(
-            "this user lacks a permission on the table {table}; let an administrator run: GRANT SELECT, INSERT, UPDATE ON {table} TO \
-             the_user (and DELETE for purge_after)"
+            "this user lacks a permission on the table {table}; let an administrator run: GRANT SELECT, INSERT, \
+             UPDATE ON {table} TO the_user (and DELETE for purge_after)"
         ),
         Problem::Table if caller == Caller::Fence => {
             format!("the table of fences {table} is missing; run in this database: {create}")
@@ -223,14 +226,15 @@ pub(crate) fn explain(error: sqlx::Error, caller: Caller, table: &str, create: &
             "the table {table} is missing; run `dlock init` with this URL, add create=true to it, or run: {create}"
         ),
         Problem::Column => {
-            format!("the table {table} has an older schema; run `dlock init` with this URL, or add create=true to it {FOREIGN}")
+            format!(
+                "the table {table} has an older schema; run `dlock init` with this URL, or add create=true to it \
+                 {FOREIGN}"
+            )
         }
         Problem::Conflict => "another transaction changed the same row; try again".into(),
-        Problem::ReadOnly => {
-            "the database is read-only: it is a replica or a former primary, or this user may only read; if it stays so, name the \
-             primary and a user that may write in the URL"
-                .into()
-        }
+        Problem::ReadOnly => "the database is read-only: it is a replica or a former primary, or this user may only \
+                              read; if it stays so, name the primary and a user that may write in the URL"
+            .into(),
         Problem::Busy if io == Some(std::io::ErrorKind::ResourceBusy) => {
             "all connections of the pool are in use; give the locks their own pool, or make the pool larger".into()
         }
@@ -238,12 +242,14 @@ pub(crate) fn explain(error: sqlx::Error, caller: Caller, table: &str, create: &
             "the database's socket does not exist; check its path and the port, and that the server runs".into()
         }
         Problem::Busy if is_locked(&error) => {
-            format!("another transaction has locked this row or the whole table {table}; if it stays so, end that transaction")
+            format!(
+                "another transaction has locked this row or the whole table {table}; if it stays so, end that \
+                 transaction"
+            )
         }
-        Problem::Busy if is_cut_off(&error) => {
-            "this Galera node is starting, or is cut off from most of the others; if it stays so, use another node"
-                .into()
-        }
+        Problem::Busy if is_cut_off(&error) => "this Galera node is starting, or is cut off from most of the others; \
+                                                if it stays so, use another node"
+            .into(),
         Problem::Busy => "the database did not answer in time, or can't serve requests now".into(),
         Problem::Tls => "the TLS connection failed; check the server's certificate, and tls and ca in the URL".into(),
         Problem::Closed => "the connection pool is closed".into(),

@@ -46,8 +46,8 @@ impl<DB: Dialect> LockTable<DB> {
         })
     }
 
-    /// Checks that the table exists, that this user can read it, and that the server is the primary. If all is well, that takes one
-    /// request. Returns the answer to [`Statements::session`].
+    /// Checks that the table exists, that this user can read it, and that the server is the primary. If all is well,
+    /// that takes one request. Returns the answer to [`Statements::session`].
     pub(crate) async fn check(&self) -> Result<bool> {
         let Self { options, sql, .. } = self;
         let checks = format!("{}; {}; {}", sql.session, sql.read, sql.schema_version);
@@ -169,7 +169,8 @@ impl<DB: Dialect> LockTable<DB> {
         }
     }
 
-    /// Sends a statement once (rule R3). After a conflict with another transaction, the reply reports zero updated rows.
+    /// Sends a statement once (rule R3). After a conflict with another transaction, the reply reports zero updated
+    /// rows.
     pub(crate) async fn write(&self, sql: &str, args: &[Arg<'_>], answer_by: Moment) -> Result<Reply> {
         match self.connections.run(sql, args, answer_by).await {
             Err(error) if classify(&error).0 == Problem::Conflict => Ok(Reply::default()),

@@ -6,11 +6,13 @@ use dlock_core::{Config, Error, LocksBuilder, Result, StoreUrl};
 use dlock_sql_fence::SqlFence;
 use std::time::Duration;
 
-/// Options for [`SqlStore::from_pool`](crate::SqlStore::from_pool). In a URL, parameters with the same names set these options.
+/// Options for [`SqlStore::from_pool`](crate::SqlStore::from_pool). In a URL, parameters with the same names set these
+/// options.
 #[derive(Clone, Debug)]
 pub struct SqlOptions {
     pub(crate) table: String,
-    /// Whether the user has chosen the table's schema on purpose, so that tables of the same name in other schemas don't matter.
+    /// Whether the user has chosen the table's schema on purpose, so that tables of the same name in other schemas
+    /// don't matter.
     pub(crate) names_schema: bool,
     pub(crate) create: bool,
     pub(crate) pooler: bool,
@@ -39,12 +41,14 @@ impl Default for SqlOptions {
 }
 
 impl SqlOptions {
-    /// Creates the default options. The table is named `dlock_locks` and must already exist. The rows of unused locks are kept.
+    /// Creates the default options. The table is named `dlock_locks` and must already exist. The rows of unused locks
+    /// are kept.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Uses another table. The name may contain letters, digits and underscores, and may begin with a schema, as in `app.locks`.
+    /// Uses another table. The name may contain letters, digits and underscores, and may begin with a schema, as in
+    /// `app.locks`.
     ///
     /// # Errors
     /// [`InvalidConfig`](dlock_core::ErrorKind::InvalidConfig) if the name is not valid.
@@ -63,39 +67,40 @@ impl SqlOptions {
         self
     }
 
-    /// Sets whether the connections go through a transaction pooler, so that waiters must poll. If this is `false`, the client probes
-    /// for a pooler on PostgreSQL, which can take a second.
+    /// Sets whether the connections go through a transaction pooler, so that waiters must poll. If this is `false`, the
+    /// client probes for a pooler on PostgreSQL, which can take a second.
     #[must_use]
     pub fn pooler(mut self, pooler: bool) -> Self {
         self.pooler = pooler;
         self
     }
 
-    /// The maximum clock difference between the old and the new primary in a failover. The default is 200 ms, and the limit is one
-    /// hour. Clients wait this much longer before they take over an expired lock.
+    /// The maximum clock difference between the old and the new primary in a failover. The default is 200 ms, and the
+    /// limit is one hour. Clients wait this much longer before they take over an expired lock.
     #[must_use]
     pub fn clock_margin(mut self, clock_margin: Duration) -> Self {
         self.clock_margin = clock_margin.min(HOUR);
         self
     }
 
-    /// The timeout for connecting, closing the store, purging locks and listing locks. The default is 5 s, and the limit is one hour.
-    /// For other requests, see [`LocksBuilder::op_timeout`].
+    /// The timeout for connecting, closing the store, purging locks and listing locks. The default is 5 s, and the
+    /// limit is one hour. For other requests, see [`LocksBuilder::op_timeout`].
     #[must_use]
     pub fn op_timeout(mut self, op_timeout: Duration) -> Self {
         self.op_timeout = op_timeout.min(HOUR);
         self
     }
 
-    /// Deletes the rows of locks that have not been used for `unused_for`, which must be at least an hour. By default, no rows
-    /// are deleted.
+    /// Deletes the rows of locks that have not been used for `unused_for`, which must be at least an hour. By default,
+    /// no rows are deleted.
     ///
     /// # Errors
     /// [`InvalidConfig`](dlock_core::ErrorKind::InvalidConfig) if the duration is shorter than an hour.
     pub fn purge_after(mut self, unused_for: Duration) -> Result<Self> {
         if unused_for < Purger::MIN_UNUSED {
             return Err(Error::invalid_config(
-                "the parameter purge_after is too short, because a late request could bring an old token back; use 1h or more",
+                "the parameter purge_after is too short, because a late request could bring an old token back; use 1h \
+                 or more",
             ));
         }
         self.purge_after = Some(unused_for);

@@ -60,12 +60,12 @@ impl<DB: SqlDatabase> Clone for SqlStore<DB> {
 }
 
 impl<DB: SqlDatabase> SqlStore<DB> {
-    /// Stores locks through an existing `sqlx` 0.9 connection pool. In MySQL, the pool's connections must have `autocommit` on.
-    /// With PostgreSQL, the store opens one more connection while it waits, to receive notifications. To combine the pool with a URL or a `Config`,
-    /// use [`driver_with`](crate::driver_with).
+    /// Stores locks through an existing `sqlx` 0.9 connection pool. In MySQL, the pool's connections must have
+    /// `autocommit` on. With PostgreSQL, the store opens one more connection while it waits, to receive
+    /// notifications. To combine the pool with a URL or a `Config`, use [`driver_with`](crate::driver_with).
     ///
-    /// Locks can't be renewed while the rest of the program uses all connections of the pool. If this can happen, give the locks
-    /// their own pool. [`close`](RecordStore::close) leaves the pool open.
+    /// Locks can't be renewed while the rest of the program uses all connections of the pool. If this can happen, give
+    /// the locks their own pool. [`close`](RecordStore::close) leaves the pool open.
     ///
     /// ```no_run
     /// # mod dlocks { pub use dlock_core::*; pub use dlock_sql as sql; }
@@ -86,11 +86,11 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         Self::open(LockTable::new(pool, options, None)).await
     }
 
-    /// Deletes the rows of locks that have not been used for `unused_for` (at least an hour), and returns the number of deleted
-    /// rows. With [`SqlOptions::purge_after`], the client purges periodically.
+    /// Deletes the rows of locks that have not been used for `unused_for` (at least an hour), and returns the number of
+    /// deleted rows. With [`SqlOptions::purge_after`], the client purges periodically.
     ///
-    /// If a client crashed while holding or waiting for a lock, that lock's row is not deleted until a later call. Fencing tokens
-    /// keep increasing even after a row is deleted.
+    /// If a client crashed while holding or waiting for a lock, that lock's row is not deleted until a later call.
+    /// Fencing tokens keep increasing even after a row is deleted.
     ///
     /// # Cancel safety
     /// Cancel-safe: the rows that were not deleted stay for the next call.

@@ -14,8 +14,8 @@ pub(crate) static TABLE: StoreTable =
 const PARAMETERS: &[Parameter] = &[
     Parameter::setting(
         "table",
-        "The table of locks. The name may contain letters, digits and underscores, and may begin with a schema, \
-         as in `app.locks`.",
+        "The table of locks. The name may contain letters, digits and underscores, and may begin with a schema, as in \
+         `app.locks`.",
     )
     .default("`dlock_locks`")
     .selects_locks(),
@@ -34,8 +34,8 @@ const PARAMETERS: &[Parameter] = &[
     .default("the client tests for one on PostgreSQL"),
     Parameter::setting(
         "tls",
-        "`disable`, `prefer`, `require`, `verify-ca` or `verify-full`. Also `sslmode`, `ssl-mode`, `ssl`, \
-         `useSSL`, `sslaccept`, with their values.",
+        "`disable`, `prefer`, `require`, `verify-ca` or `verify-full`. Also `sslmode`, `ssl-mode`, `ssl`, `useSSL`, \
+         `sslaccept`, with their values.",
     )
     .default("`prefer`"),
     Parameter::setting(

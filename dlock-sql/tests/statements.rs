@@ -123,7 +123,8 @@ async fn free_lock_takes_few_round_trips() {
             locks.lock(key).acquire().await.unwrap().release().await.unwrap();
             relay.take_round_trips()
         };
-        // A hold that a busy machine has delayed opens its gate with a request of its own, so the best of several counts.
+        // A hold that a busy machine has delayed opens its gate with a request of its own, so the best of several
+        // counts.
         let mut least = [usize::MAX; 3];
         for round in 0..8 {
             let key = format!("k{round}");
@@ -136,8 +137,8 @@ async fn free_lock_takes_few_round_trips() {
     }
 }
 
-/// In each round, every client makes one attempt to acquire the lock, and one client succeeds. Afterwards, all clients queue for the
-/// lock.
+/// In each round, every client makes one attempt to acquire the lock, and one client succeeds. Afterwards, all clients
+/// queue for the lock.
 async fn tokens_of_64_clients_grow(server: Server) {
     const CLIENTS: usize = 64;
     const ROUNDS: usize = 2;
@@ -260,6 +261,7 @@ async fn crowd_of_scopes_costs_few_more_statements_than_plain_locks() {
         counts.push(log.since(&before).len());
     }
     println!("statements of plain locks and of scopes: {counts:?}");
-    // Scopes don't pass a lock among themselves, so each one queues, reads and releases. The searches must add little to that.
+    // Scopes don't pass a lock among themselves, so each one queues, reads and releases. The searches must add little
+    // to that.
     assert!(counts[1] <= counts[0] + 2_800, "{counts:?}");
 }

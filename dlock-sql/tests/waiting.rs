@@ -62,7 +62,8 @@ async fn limited_user(server: &Server, limit: u32) -> String {
     server.url_as("app")
 }
 
-/// Takes the gate of the key `k` in a session of its own, as a client does, but keeps it until the returned value is dropped.
+/// Takes the gate of the key `k` in a session of its own, as a client does, but keeps it until the returned value is
+/// dropped.
 async fn close_gate(server: &Server) -> Box<dyn Send> {
     match server {
         Server::Postgres(_) => {

@@ -23,14 +23,15 @@ impl Clients {
         &self.settings.root
     }
 
-    /// The session for notes, and for reads while the client has no other. The driver ends a session only when its last clone is dropped,
-    /// so a call that nobody polls could keep the locks of any other session.
+    /// The session for notes, and for reads while the client has no other. The driver ends a session only when its last
+    /// clone is dropped, so a call that nobody polls could keep the locks of any other session.
     pub(crate) async fn spare(&self) -> Result<Arc<Client>> {
         let mut spare = self.spare.lock().await;
         if let Some(client) = spare.as_ref().filter(|client| client.state() == SessionState::SyncConnected) {
             return Ok(client.clone());
         }
-        // Servers that have lost their data accept a new session, but hang up on the old one until the driver gives it up.
+        // Servers that have lost their data accept a new session, but hang up on the old one until the driver gives it
+        // up.
         match self.settings.connect(self.longest).await {
             Ok(client) => Ok(spare.insert(Arc::new(client)).clone()),
             Err(error) => match &*spare {

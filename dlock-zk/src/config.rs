@@ -14,11 +14,11 @@ const ROOT: &str = "/dlock";
 pub(crate) const PORT: u16 = 2181;
 /// The bounds for [`connection_timeout`]. With a short TTL, the timeout may still be below the lower bound.
 const CONNECTION_TIMEOUT_RANGE: RangeInclusive<Duration> = Duration::from_millis(500)..=Duration::from_secs(10);
-/// The driver doubles its pause after each round through its hosts, without a limit. It tries one host after 7, 13 and 26 s, and so
-/// misses most restarts. With this many copies of the host, no pause of the first 23 s exceeds 2 s.
+/// The driver doubles its pause after each round through its hosts, without a limit. It tries one host after 7, 13 and
+/// 26 s, and so misses most restarts. With this many copies of the host, no pause of the first 23 s exceeds 2 s.
 const COPIES_OF_ONLY_HOST: usize = 20;
-/// A shorter session gains little from the copies, and has no time for their price: the more often the driver tries, the more likely it
-/// meets the moment in which a starting server accepts a connection, and never answers.
+/// A shorter session gains little from the copies, and has no time for their price: the more often the driver tries,
+/// the more likely it meets the moment in which a starting server accepts a connection, and never answers.
 const SHORTEST_TTL_WITH_COPIES: Duration = Duration::from_secs(20);
 
 pub(crate) struct Settings {
@@ -181,14 +181,14 @@ impl Settings {
 
 /// How long the driver waits on a silent connection before it moves the session to a new one.
 ///
-/// This time is shorter than `op_timeout`, so that the driver notices a dead connection before a call times out. It is also much
-/// shorter than the TTL, so that the client can reconnect before its session expires.
+/// This time is shorter than `op_timeout`, so that the driver notices a dead connection before a call times out. It is
+/// also much shorter than the TTL, so that the client can reconnect before its session expires.
 fn connection_timeout(ttl: Duration, op_timeout: Duration) -> Duration {
     (op_timeout * 4 / 5).clamp(*CONNECTION_TIMEOUT_RANGE.start(), *CONNECTION_TIMEOUT_RANGE.end()).min(ttl * 2 / 5)
 }
 
-/// Without another server, a new connection does not help against slow replies. The driver sends its ping after three eighths of this
-/// time, and the rest should be enough for a reply that takes most of `op_timeout` (rule K1).
+/// Without another server, a new connection does not help against slow replies. The driver sends its ping after three
+/// eighths of this time, and the rest should be enough for a reply that takes most of `op_timeout` (rule K1).
 fn patience_with_only_server(ttl: Duration, op_timeout: Duration) -> Duration {
     (op_timeout / 3 * 4).min(*CONNECTION_TIMEOUT_RANGE.end()).min(ttl / 20 * 9).max(connection_timeout(ttl, op_timeout))
 }

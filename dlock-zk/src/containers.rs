@@ -1,6 +1,7 @@
 //! [`Containers`]: removes the empty folders that this client has created.
 //!
-//! The server removes them too, but by default only 10,000 a minute. It refuses to delete a folder that has a node, so no lock is at risk.
+//! The server removes them too, but by default only 10,000 a minute. It refuses to delete a folder that has a node, so
+//! no lock is at risk.
 
 use crate::folders::READ_AT_ONCE;
 use dlock_core::{Clock, Moment, locked};

@@ -6,7 +6,8 @@ use zookeeper_client::{Acls, Client, CreateMode, Error as Zk};
 
 /// Replaces an empty folder by a new one with the same data and permissions.
 ///
-/// The new folder is persistent. A client can't see whether the old one was a container, and kazoo needs a persistent one.
+/// The new folder is persistent. A client can't see whether the old one was a container, and kazoo needs a persistent
+/// one.
 pub(crate) async fn restart_counter(client: &Client, folder: &str) -> Result<()> {
     let replace = async {
         let (acls, _) = client.get_acl(folder).await?;

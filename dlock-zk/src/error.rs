@@ -32,10 +32,12 @@ pub(crate) fn from_zk(error: Zk) -> Error {
     let (kind, effect) = classify(&error);
     let message = match (kind, &error) {
         (ErrorKind::Unauthorized, _) => {
-            "the server refused the user; check the user and password in the URL, and the ACL of the nodes (dlock has no SASL login)"
+            "the server refused the user; check the user and password in the URL, and the ACL of the nodes (dlock has \
+             no SASL login)"
         }
         (ErrorKind::Unavailable, Zk::NoHosts) => {
-            "no server accepts a connection; check the hosts in the URL, and whether this machine has reached the servers' maxClientCnxns"
+            "no server accepts a connection; check the hosts in the URL, and whether this machine has reached the \
+             servers' maxClientCnxns"
         }
         (ErrorKind::Unavailable, Zk::NotReadOnly) => READ_ONLY,
         (ErrorKind::Unavailable, Zk::Throttled) => {
@@ -52,10 +54,11 @@ pub(crate) fn from_zk(error: Zk) -> Error {
 }
 
 pub(crate) const READ_ONLY: &str = "the server is in read-only mode, because it reaches too few of the others; check \
-    that most servers are running and can reach each other";
+                                    that most servers are running and can reach each other";
 
-const NOT_A_FOLDER: &str = "another client has an ephemeral node where the lock's folder should be; that may be its lock, \
-    which dlock can't share, so use another key, and hold both locks for as long as that client runs";
+const NOT_A_FOLDER: &str = "another client has an ephemeral node where the lock's folder should be; that may be its \
+                            lock, which dlock can't share, so use another key, and hold both locks for as long as \
+                            that client runs";
 
 /// The error for a lock folder that is an ephemeral node. Such a node can't contain other nodes.
 pub(crate) fn not_a_folder() -> Error {

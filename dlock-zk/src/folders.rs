@@ -13,11 +13,11 @@ pub(crate) const READ_AT_ONCE: usize = 200;
 
 /// Deletes this client's node if other nodes still block it. Returns `false` if the node remains in the queue.
 ///
-/// The check and the deletion happen in one transaction. Otherwise, two concurrent attempts could both fail even though the lock is free
-/// (rule Q4).
+/// The check and the deletion happen in one transaction. Otherwise, two concurrent attempts could both fail even though
+/// the lock is free (rule Q4).
 pub(crate) async fn leave(client: &Client, own: &QueueEntry, queue: &Queue) -> Result<bool, Zk> {
-    // An exclusive node can hold the lock only if it is first in the queue. So just check that the current first node still
-    // exists.
+    // An exclusive node can hold the lock only if it is first in the queue. So just check that the current first node
+    // still exists.
     let blocking = if own.mode == Mode::Exclusive { &queue.entries[..1] } else { queue.blocking(own) };
     let mut transaction = client.new_multi_writer();
     for entry in blocking {
@@ -117,8 +117,8 @@ fn warn_of_blind_recipes(folder: &str, children: &[String]) {
         WARNED.call_once(|| {
             tracing::warn!(
                 folder,
-                "the lock's folder has a node of Curator's LeaderLatch or read-write lock, which ignore dlock's nodes, so both can hold \
-                 the lock; use another key, and hold both locks for as long as Curator runs"
+                "the lock's folder has a node of Curator's LeaderLatch or read-write lock, which ignore dlock's \
+                 nodes, so both can hold the lock; use another key, and hold both locks for as long as Curator runs"
             );
         });
     }

@@ -1,7 +1,7 @@
 //! Proves that a waiter's node has become the first one (rule Q2).
 //!
-//! A connection gets its events in the order of their transactions, and the driver passes them on in that order. After a reconnect, the
-//! server sends the missed events in any order.
+//! A connection gets its events in the order of their transactions, and the driver passes them on in that order. After
+//! a reconnect, the server sends the missed events in any order.
 
 use crate::error::from_zk;
 use crate::folders::{check_format, read_folder};
@@ -63,7 +63,7 @@ async fn is_deleted_first(ahead: OneshotWatcher, own: OneshotWatcher, mut states
         event = ahead.changed() => event,
         () = &mut other_event => return false,
     };
-    // The driver has its own thread, so only a look after this event sees all earlier ones. A task that has used up its turn in tokio
-    // would see none.
+    // The driver has its own thread, so only a look after this event sees all earlier ones. A task that has used up its
+    // turn in tokio would see none.
     event.event_type == EventType::NodeDeleted && tokio::task::coop::unconstrained(other_event).now_or_never().is_none()
 }

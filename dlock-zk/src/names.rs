@@ -6,9 +6,9 @@ use std::num::NonZeroU32;
 
 /// The parsed name of a lock's node.
 ///
-/// dlock's names follow the same pattern as Curator's: `_c_<guid>-lock-N`. Shared locks have `r-` before `lock-`, and permits
-/// have `p<limit>-` (rule Q4). Any other name with a sequence number belongs to a non-dlock client. Such a node is treated as exclusive
-/// unless a `FOREIGN` marker in its name indicates another mode.
+/// dlock's names follow the same pattern as Curator's: `_c_<guid>-lock-N`. Shared locks have `r-` before `lock-`, and
+/// permits have `p<limit>-` (rule Q4). Any other name with a sequence number belongs to a non-dlock client. Such a node
+/// is treated as exclusive unless a `FOREIGN` marker in its name indicates another mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NodeName {
     sequence: i64,
@@ -17,8 +17,8 @@ pub(crate) struct NodeName {
     id: HolderId,
 }
 
-/// Curator, kazoo and other lock libraries put one of these markers before the sequence number in a node's name. Each marker
-/// stands for a lock mode.
+/// Curator, kazoo and other lock libraries put one of these markers before the sequence number in a node's name. Each
+/// marker stands for a lock mode.
 const FOREIGN: [(&str, Mode); 5] = [
     ("__lock__", Mode::Exclusive),
     ("__rlock__", Mode::Shared),
@@ -44,15 +44,17 @@ pub(crate) fn prefix(id: &HolderId, mode: Mode) -> String {
 /// Builds a lock's queue from its node names.
 pub(crate) fn queue(folder: &str, children: &[String]) -> Queue {
     let mut nodes: Vec<_> = children.iter().filter_map(|name| Some((NodeName::read(name)?, name))).collect();
-    // Nodes of other clients can have negative numbers (see `is_past_the_counter`), so sort the nodes relative to the first one in the list.
+    // Nodes of other clients can have negative numbers (see `is_past_the_counter`), so sort the nodes relative to the
+    // first one in the list.
     let base = nodes.first().map_or(0, |(node, _)| node.sequence);
     nodes.sort_by_key(|(node, name)| (distance(node.sequence, base), *name));
     let entries = nodes.into_iter().map(|(node, name)| node.entry(format!("{folder}/{name}")));
     Queue { revision: 0, entries: entries.collect() }
 }
 
-/// Whether a node got its number after the folder's counter had reached its end. The counter stays at 2147483647, and nodes that are
-/// created at the same time get negative numbers. Such numbers repeat, so they don't show the order of the nodes (rule Q5).
+/// Whether a node got its number after the folder's counter had reached its end. The counter stays at 2147483647, and
+/// nodes that are created at the same time get negative numbers. Such numbers repeat, so they don't show the order of
+/// the nodes (rule Q5).
 pub(crate) fn is_past_the_counter(path: &str) -> bool {
     let node = path.rsplit_once('/').and_then(|(_, name)| NodeName::read(name));
     node.is_some_and(|node| !(0..i64::from(i32::MAX)).contains(&node.sequence))

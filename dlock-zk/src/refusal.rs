@@ -32,8 +32,8 @@ pub(crate) async fn ask_why(hosts: &[Host]) -> Option<Error> {
         Some(unavailable(message).with_source(NoLeader))
     } else if says("Mode: ") {
         Some(unavailable(
-            "the servers are running, but gave this client no session in time; if their disks or the network are slow, \
-             raise op_timeout and the TTL",
+            "the servers are running, but gave this client no session in time; if their disks or the network are \
+             slow, raise op_timeout and the TTL",
         ))
     } else {
         None

@@ -35,12 +35,12 @@ pub struct ZkSession {
 /// How long a session must be without a connection before the client asks whether the servers have lost their data.
 const DISCONNECTED: Duration = Duration::from_secs(1);
 
-/// The maximum number of nodes that a waiter watches individually. If a waiter needs to watch more nodes, it watches their parent
-/// node instead. That is not the rule, because each change of the parent wakes all who watch it.
+/// The maximum number of nodes that a waiter watches individually. If a waiter needs to watch more nodes, it watches
+/// their parent node instead. That is not the rule, because each change of the parent wakes all who watch it.
 const MOST_WATCHES: usize = 16;
 
 const SHUT_OUT: &str = "the servers accept new sessions, but have not taken this client's session back, as after a \
-    restore from a backup; try again, because the client opens a new session within its TTL";
+                        restore from a backup; try again, because the client opens a new session within its TTL";
 
 impl ZkSession {
     pub(crate) fn new(client: Client, watches: Watches) -> Self {
@@ -63,7 +63,8 @@ impl ZkSession {
         self.last_zxid.fetch_max(zxid, Ordering::Relaxed);
     }
 
-    /// The returned future resolves when one of the entries may be gone. Also returns the queue, if the client has read it.
+    /// The returned future resolves when one of the entries may be gone. Also returns the queue, if the client has read
+    /// it.
     pub(crate) async fn watch(
         &self,
         root: &str,
@@ -116,7 +117,8 @@ impl ZkSession {
         }
     }
 
-    /// Waits while the driver reconnects. The driver would hold a request back, which would then seem to be unanswered (rule K7).
+    /// Waits while the driver reconnects. The driver would hold a request back, which would then seem to be unanswered
+    /// (rule K7).
     pub(crate) async fn connected_within(&self, op_timeout: Duration, settings: &Settings) -> Result<()> {
         let clock = Clock::system();
         tokio::select! {
@@ -169,8 +171,8 @@ impl ZkSession {
         }
     }
 
-    /// Resolves when the servers have lost their data. They then hang up on each session that has seen later transactions than they have,
-    /// so the driver would keep trying for longer than the TTL.
+    /// Resolves when the servers have lost their data. They then hang up on each session that has seen later
+    /// transactions than they have, so the driver would keep trying for longer than the TTL.
     async fn lost_data(&self, settings: &Settings) {
         loop {
             self.disconnected().await;
@@ -186,7 +188,8 @@ impl ZkSession {
     }
 }
 
-/// Only the reply to a write shows the servers' latest transaction. The node goes with its session, when this function returns.
+/// Only the reply to a write shows the servers' latest transaction. The node goes with its session, when this function
+/// returns.
 async fn present_zxid(settings: &Settings) -> Result<i64, Zk> {
     let client = settings.connect(settings.op_timeout).await?;
     client.mkdir(&settings.root, &settings.options(CreateMode::Persistent)).await?;

@@ -41,16 +41,16 @@ pub type ZkBackend = SessionBackend<ZkStore>;
 /// | client certificate | `zks://host?cert=FILE&key=FILE` | ZooKeeper 3.8, outside the test suite |
 /// | SASL, with a password or Kerberos | not supported | |
 ///
-/// The password is part of the nodes' ACL, so the client reads its file only once. The client reads the files of the certificates again
-/// with each keep-alive.
+/// The password is part of the nodes' ACL, so the client reads its file only once. The client reads the files of the
+/// certificates again with each keep-alive.
 ///
-/// For TLS, the driver links aws-lc, and needs a crypto provider for the whole process. If the program has installed none, `zk-tls`
-/// installs ring. `zk-tls-no-provider` adds no ring.
+/// For TLS, the driver links aws-lc, and needs a crypto provider for the whole process. If the program has installed
+/// none, `zk-tls` installs ring. `zk-tls-no-provider` adds no ring.
 ///
 /// # Forks
 ///
-/// The `zookeeper-client` crate does all its I/O on one thread, which a forked child lacks. Workers can connect if the parent has no
-/// client, or an unused one with `lazy=true`.
+/// The `zookeeper-client` crate does all its I/O on one thread, which a forked child lacks. Workers can connect if the
+/// parent has no client, or an unused one with `lazy=true`.
 pub fn driver() -> Driver {
     Driver::from_table(&TABLE, |url| {
         Box::pin(async move { Ok(Arc::new(ZkBackend::connect(&url).await?) as Arc<dyn LockBackend>) })
@@ -65,17 +65,18 @@ pub fn driver() -> Driver {
 /// The server raises a TTL below `minSessionTimeout`. dlock cuts the client's TTL to `maxSessionTimeout`, and refuses a
 /// lock whose own TTL is longer.
 ///
-/// A session holds nodes whose paths have 500 kB in all, such as 5,000 locks with keys of 20 bytes. For more, the client opens further
-/// sessions, each with its own connection.
+/// A session holds nodes whose paths have 500 kB in all, such as 5,000 locks with keys of 20 bytes. For more, the
+/// client opens further sessions, each with its own connection.
 ///
-/// After 2,048 leader elections, tokens pass 2^53, and no longer fit into a JavaScript or Lua number. dlock refuses tokens from 2^63 on.
+/// After 2,048 leader elections, tokens pass 2^53, and no longer fit into a JavaScript or Lua number. dlock refuses
+/// tokens from 2^63 on.
 ///
 /// # Format
 ///
-/// Each lock has a folder, in whose name `/`, `%`, spaces, a leading dot and non-ASCII characters are percent-encoded. Its creator or the
-/// server removes an empty folder. Each holder and waiter has one ephemeral sequential node. Its number determines the place in the queue, and
-/// its `czxid` the token. Its data, a label and a time, is only for display. When a folder's numbers reach 2^31, dlock recreates it once it
-/// is empty.
+/// Each lock has a folder, in whose name `/`, `%`, spaces, a leading dot and non-ASCII characters are percent-encoded.
+/// Its creator or the server removes an empty folder. Each holder and waiter has one ephemeral sequential node. Its
+/// number determines the place in the queue, and its `czxid` the token. Its data, a label and a time, is only for
+/// display. When a folder's numbers reach 2^31, dlock recreates it once it is empty.
 ///
 /// ```text
 /// /dlock/invoices%2F42/_c_<holder id>-lock-0000000007    exclusive
@@ -83,8 +84,8 @@ pub fn driver() -> Driver {
 /// /dlock/smtp/_c_<holder id>-p5-lock-0000000003          one of five permits
 /// ```
 ///
-/// The records of jobs and moves are notes, which stay: the note `a/b` is the persistent node `/dlock/a%2Fb%note`. A client that uses notes
-/// opens one more connection.
+/// The records of jobs and moves are notes, which stay: the note `a/b` is the persistent node `/dlock/a%2Fb%note`. A
+/// client that uses notes opens one more connection.
 pub struct ZkStore {
     clients: Arc<Clients>,
     notes: Notes,
@@ -95,14 +96,15 @@ pub struct ZkStore {
     recent: Mutex<(Moment, HashSet<LockKey>)>,
 }
 
-/// How many bytes the paths of one session's nodes may have. The server writes them all into the transaction that ends the session, and
-/// can't start again if that exceeds `jute.maxbuffer`, 1 MB by default (<https://issues.apache.org/jira/browse/ZOOKEEPER-4306>).
+/// How many bytes the paths of one session's nodes may have. The server writes them all into the transaction that ends
+/// the session, and can't start again if that exceeds `jute.maxbuffer`, 1 MB by default (<https://issues.apache.org/jira/browse/ZOOKEEPER-4306>).
 const PATH_BYTES_PER_SESSION: usize = 500_000;
 
 /// The most bytes that a node's own name adds to its folder's path in that transaction.
 const NAME_BYTES: usize = 72;
 
-/// How long the client assumes that a folder which it has used still exists. By default, the server removes empty ones every minute.
+/// How long the client assumes that a folder which it has used still exists. By default, the server removes empty ones
+/// every minute.
 const RECENTLY: Duration = Duration::from_secs(1);
 
 /// The maximum number of holders listed in an error message.
@@ -150,8 +152,8 @@ impl ZkStore {
         let data = EntryMetadata::write(request);
         let mut may_lack_folder = self.remember(request.key());
         loop {
-            // Send all requests at once. The server carries them out in order, so the list contains the new node. Even a refused
-            // request for the folder costs the server a write, so a busy lock goes without it.
+            // Send all requests at once. The server carries them out in order, so the list contains the new node. Even
+            // a refused request for the folder costs the server a write, so a busy lock goes without it.
             let create_folder = OptionFuture::from(may_lack_folder.then(|| client.create(&folder, &[], &container)));
             let create = client.create(&prefix, &data, &options);
             let (created_folder, created, listed) = join3(create_folder, create, client.get_children(&folder)).await;
@@ -181,9 +183,9 @@ impl ZkStore {
         }
     }
 
-    /// Finds the node created by an earlier request, even if the reply was lost. The server carries out the requests of a
-    /// session in order, so the list of nodes reflects all earlier requests (rule R3). Nodes owned by other sessions are ignored (rule
-    /// Q4).
+    /// Finds the node created by an earlier request, even if the reply was lost. The server carries out the requests of
+    /// a session in order, so the list of nodes reflects all earlier requests (rule R3). Nodes owned by other
+    /// sessions are ignored (rule Q4).
     async fn find(&self, session: &ZkSession, request: &Request) -> Result<Option<(QueueEntry, Queue)>> {
         let client = session.client()?;
         let queue = read_latest(&client, &self.folder(request.key())).await?;
@@ -281,12 +283,13 @@ impl SessionStore for ZkStore {
 
     async fn connect(url: &StoreUrl) -> Result<Self> {
         let settings = Settings::read(&driver().translate(url)?)?;
-        // The driver does all its I/O on one global thread, which a forked child does not have. No other thread can take
-        // over, because that one has locked the reactor, and the child shares the reactor's descriptors with its parent.
+        // The driver does all its I/O on one global thread, which a forked child does not have. No other thread can
+        // take over, because that one has locked the reactor, and the child shares the reactor's descriptors
+        // with its parent.
         static DRIVER: LazyLock<Process> = LazyLock::new(Process::current);
         if !DRIVER.is_current() {
-            let message = "the ZooKeeper driver can't work in a process that was forked after its parent had used the driver; \
-                           connect only after the fork, or give the parent lazy=true and no calls";
+            let message = "the ZooKeeper driver can't work in a process that was forked after its parent had used the \
+                           driver; connect only after the fork, or give the parent lazy=true and no calls";
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
         let attempt = || async {
@@ -318,7 +321,8 @@ impl SessionStore for ZkStore {
     async fn open(&self, ttl: Duration) -> Result<(ZkSession, Duration)> {
         let settings = &self.clients.settings;
         let clock = dlock_core::Clock::system();
-        // The driver itself repeats refused connections. Fail before dlock-core takes that for an unanswered request (rule K7).
+        // The driver itself repeats refused connections. Fail before dlock-core takes that for an unanswered request
+        // (rule K7).
         let connect = async {
             match settings.connect_for_locks(ttl).await {
                 Ok(client) => Ok(client),
@@ -331,8 +335,8 @@ impl SessionStore for ZkStore {
         let granted = client.session_timeout();
         if granted < ttl {
             let message = format!(
-                "the server keeps sessions for {granted:?} at most, which is less than the TTL; use a shorter TTL, or raise the server's \
-                 maxSessionTimeout"
+                "the server keeps sessions for {granted:?} at most, which is less than the TTL; use a shorter TTL, or \
+                 raise the server's maxSessionTimeout"
             );
             return Err(Error::new(ErrorKind::InvalidConfig, message));
         }
@@ -347,8 +351,8 @@ impl SessionStore for ZkStore {
         PATH_BYTES_PER_SESSION / (self.folder(key).len() + NAME_BYTES)
     }
 
-    /// Sends a `sync`, which only the leader answers. A read is not enough, because a partitioned server may still answer reads after the
-    /// session has ended.
+    /// Sends a `sync`, which only the leader answers. A read is not enough, because a partitioned server may still
+    /// answer reads after the session has ended.
     async fn keep_alive(&self, session: &ZkSession) -> Result<()> {
         self.clients.settings.reload();
         session.client()?.sync(self.clients.root()).await.map_err(from_zk)
@@ -394,7 +398,8 @@ impl SessionStore for ZkStore {
         tried.map_err(|error| error.with_effect(Effect::Unknown))
     }
 
-    /// The connected server may lag behind the cluster, but its data is never older than this session's last read or write.
+    /// The connected server may lag behind the cluster, but its data is never older than this session's last read or
+    /// write.
     async fn queue(&self, session: &ZkSession, key: &LockKey) -> Result<Queue> {
         let folder = self.folder(key);
         let listed = session.client()?.get_children(&folder).await;

@@ -1,10 +1,10 @@
 //! [`Watches`]: tells one session when nodes are deleted, and keeps its watched paths below the driver's limit (rule
 //! Q6).
 //!
-//! After a reconnect, zookeeper-client 0.11 sends all watched paths again. Above 128 KiB, it sends several requests with the same id, takes
-//! the second reply for an error, and never connects again. So the nodes that don't fit share one recursive watch on dlock's folder. That
-//! is not the rule, because the session then hears of every lock. If the server has no recursive watches, the client
-//! polls those nodes.
+//! After a reconnect, zookeeper-client 0.11 sends all watched paths again. Above 128 KiB, it sends several requests
+//! with the same id, takes the second reply for an error, and never connects again. So the nodes that don't fit share
+//! one recursive watch on dlock's folder. That is not the rule, because the session then hears of every lock. If the
+//! server has no recursive watches, the client polls those nodes.
 
 use crate::folders::missing;
 use dlock_core::{Clock, locked};
@@ -20,7 +20,8 @@ use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use zookeeper_client::{AddWatchMode, Client, Error as Zk, EventType, OneshotWatcher, PersistentWatcher};
 
-/// The rest of the 128 KiB is for the watches of dropped requests, which the driver removes a moment after their replies.
+/// The rest of the 128 KiB is for the watches of dropped requests, which the driver removes a moment after their
+/// replies.
 const PATH_BYTES: usize = 100_000;
 
 /// How often the client checks whether it still needs the recursive watch.
@@ -63,7 +64,8 @@ impl Watches {
         self.room.clone().try_acquire_many_owned(u32::try_from(bytes).ok()?).ok().map(Room)
     }
 
-    /// The returned future resolves when one of these nodes under `root` is deleted after this call, or the connection is lost.
+    /// The returned future resolves when one of these nodes under `root` is deleted after this call, or the connection
+    /// is lost.
     pub(crate) async fn deletion(
         &self,
         client: &Arc<Client>,
@@ -74,7 +76,8 @@ impl Watches {
             if let Some(deletion) = self.subscribe(nodes) {
                 return Ok(deletion);
             }
-            // Callers don't wait for each other, because nobody may poll the first one. The server keeps one watch for all.
+            // Callers don't wait for each other, because nobody may poll the first one. The server keeps one watch for
+            // all.
             let watcher = self.watch_recursively(client, root).await?;
             let mut awaited = locked(&self.awaited);
             if locked(&awaited).is_none() {
@@ -120,8 +123,8 @@ impl Watches {
     }
 }
 
-/// Reports deletions until nobody awaits one. It also ends with the connection, because the server does not repeat the events of a
-/// recursive watch.
+/// Reports deletions until nobody awaits one. It also ends with the connection, because the server does not repeat the
+/// events of a recursive watch.
 async fn pass_on(mut watcher: PersistentWatcher, awaited: Awaited) {
     let clock = Clock::system();
     let mut check_at = clock.now() + CHECK_EVERY;

@@ -99,8 +99,8 @@ impl Harness for Zk {
     }
 
     async fn restart(&self) -> Result<()> {
-        // A starting server may leave a connection unanswered, which costs more time than the cases allow. So the clients are refused
-        // until it is ready.
+        // A starting server may leave a connection unanswered, which costs more time than the cases allow. So the
+        // clients are refused until it is ready.
         self.lead_clients_to("127.0.0.1:0");
         tokio::task::block_in_place(|| self.server.as_ref().unwrap().lock().unwrap().restart());
         self.lead_clients_to(self.address());

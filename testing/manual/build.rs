@@ -1,4 +1,5 @@
-//! Turns each page of the manual that has a Rust program into the documentation of a struct, so that rustdoc tests the program.
+//! Turns each page of the manual that has a Rust program into the documentation of a struct, so that rustdoc tests the
+//! program.
 
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
@@ -73,7 +74,10 @@ fn main() -> io::Result<()> {
             let name = relative.to_string_lossy().replace(|c: char| !c.is_ascii_alphanumeric(), "_");
             let copy = out.join(format!("{name}.md"));
             fs::write(&copy, with_ignored_programs(&page))?;
-            structs.push(format!("#[doc = include_str!({copy:?})]\n#[allow(non_camel_case_types, clippy::upper_case_acronyms)]\nstruct {name};\n"));
+            structs.push(format!(
+                "#[doc = include_str!({copy:?})]\n#[allow(non_camel_case_types, clippy::upper_case_acronyms)]\nstruct \
+                 {name};\n"
+            ));
         }
     }
     assert!(!structs.is_empty(), "no page in {} has a Rust program", docs.display());

@@ -18,7 +18,8 @@ pub(crate) struct Holder {
     output: BufReader<ChildStdout>,
 }
 
-/// Holds a lock until the standard input ends, and prints what happens. With only one thread, any blocking call delays the renewals.
+/// Holds a lock until the standard input ends, and prints what happens. With only one thread, any blocking call delays
+/// the renewals.
 #[tokio::test]
 #[ignore = "the other tests start this process"]
 async fn process() {
@@ -63,7 +64,8 @@ impl Client {
         path.display().to_string()
     }
 
-    /// Puts a shell script on the `PATH`. Another process writes it, because a file can't be run while a forked child has it open.
+    /// Puts a shell script on the `PATH`. Another process writes it, because a file can't be run while a forked child
+    /// has it open.
     pub(crate) fn script(&self, name: &str, lines: &str) {
         let source = self.file("source", format!("#!/bin/sh\n{lines}\n"));
         let installed = Command::new("install").arg(source).arg(self.home.path().join(name)).status();

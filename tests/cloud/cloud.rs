@@ -1,4 +1,5 @@
-//! Tests the cloud stores against mocks of their identity services, of proxies, and of faults that their emulators don't have.
+//! Tests the cloud stores against mocks of their identity services, of proxies, and of faults that their emulators
+//! don't have.
 #![allow(clippy::unwrap_used)]
 
 mod client;

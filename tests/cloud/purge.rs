@@ -1,5 +1,5 @@
-//! Purging deletes only the records of unused locks. The tests let time pass by setting the store's clock ahead. The group `purge` of
-//! the conformance suite has the checks that need no such clock.
+//! Purging deletes only the records of unused locks. The tests let time pass by setting the store's clock ahead. The
+//! group `purge` of the conformance suite has the checks that need no such clock.
 
 use crate::store::{Cloud, RUNTIME, Store, xml_error};
 use dlock_core::record::{Change, Connect, Purge, Purger, Record, RecordStore, SwapOutcome};

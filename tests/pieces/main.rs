@@ -81,8 +81,8 @@ fn one_of_eight_adopts(url: &str) {
     assert_eq!(answers, [["LeaseLost"; 7].as_slice(), &["ok"]].concat());
 }
 
-/// Lets rings or chains of scopes wait. In each, a scope holds a lock and wants that of the next scope. Returns the results of each ring,
-/// with the milliseconds of each wait. The last scope of a chain wants the lock `end`.
+/// Lets rings or chains of scopes wait. In each, a scope holds a lock and wants that of the next scope. Returns the
+/// results of each ring, with the milliseconds of each wait. The last scope of a chain wants the lock `end`.
 fn wait_in_rings(workers: &mut [Worker], rings: &[u32], seed: u64, end: Option<&dyn Fn()>) -> Vec<Vec<(String, u64)>> {
     let mut random = StdRng::seed_from_u64(seed);
     let mut wants = Vec::new();

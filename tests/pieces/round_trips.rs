@@ -3,8 +3,8 @@
 use dlock_fixtures::{PATIENT, Relay, Store, with_parameters};
 use std::time::{Duration, Instant};
 
-/// Returns the result of a call and its round trips, without those that only the passing of time may cause, such as checks of
-/// connections.
+/// Returns the result of a call and its round trips, without those that only the passing of time may cause, such as
+/// checks of connections.
 fn round_trips_of<T>(relay: &Relay, call: impl FnOnce() -> T) -> (T, usize) {
     relay.take_round_trips();
     let began = Instant::now();

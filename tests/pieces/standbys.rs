@@ -1,4 +1,5 @@
-//! Three replicas spawn the same thousand long jobs, so each replica renews a third of them while it stands by for the others.
+//! Three replicas spawn the same thousand long jobs, so each replica renews a third of them while it stands by for the
+//! others.
 
 use dlock_fixtures::{Relay, Store};
 use futures_util::future::join_all;

@@ -70,7 +70,8 @@ impl Call {
         }
     }
 
-    /// Drops the future now, because a traceback may keep this object alive. It can be the callback of a weak reference.
+    /// Drops the future now, because a traceback may keep this object alive. It can be the callback of a weak
+    /// reference.
     #[pyo3(signature = (_owner = None, /))]
     fn cancel(&self, _owner: Option<&Bound<'_, PyAny>>) {
         let _ = without_panic(|| self.0.get().map(|state| *locked(state) = State::Dropped));

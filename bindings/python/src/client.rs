@@ -99,7 +99,8 @@ impl Client {
 
 #[pymethods]
 impl Client {
-    /// With the message `deadlock`, the caller holds the lock itself. It gets one attempt, because that hold may have been broken.
+    /// With the message `deadlock`, the caller holds the lock itself. It gets one attempt, because that hold may have
+    /// been broken.
     fn acquire(&self, target: &Target, slot: &Slot, deadlock: Option<String>) -> Raises<Call> {
         let slot = slot.for_target(target)?;
         let target = target.clone();
@@ -220,7 +221,8 @@ impl Client {
             }
             let releases = join_all(slots.into_iter().map(Slot::released));
             let resignations = join_all(candidates.iter().map(|candidate| candidate.resign_within(within)));
-            // The first close refuses the waiters, which would otherwise get these locks. The second ends the connections.
+            // The first close refuses the waiters, which would otherwise get these locks. The second ends the
+            // connections.
             let (refused, released, _logged) = join3(locks.close_keeping_held(), releases, resignations).await;
             let results = released.into_iter().chain([refused, locks.close_keeping_held().await]);
             results.filter_map(Result::err).find(|error| error.kind() != ErrorKind::LeaseLost).map_or(Ok(()), Err)

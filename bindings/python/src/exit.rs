@@ -24,8 +24,8 @@ impl Exit {
         self.slot.get_or_init(|| slot);
     }
 
-    /// Notes a call, and returns the function that Python must call. Rust can't call it: at exit, Python ends a daemon thread with an
-    /// unwinding that must not pass a Rust frame.
+    /// Notes a call, and returns the function that Python must call. Rust can't call it: at exit, Python ends a daemon
+    /// thread with an unwinding that must not pass a Rust frame.
     fn begin_call(&self, py: Python<'_>) -> Py<PyAny> {
         self.was_called.store(true, Ordering::Relaxed);
         self.function.clone_ref(py)

@@ -1,7 +1,7 @@
 //! The module `dlocks._native`. It gives Python dlock's futures, and `python/dlocks` builds the public API from them.
 //!
-//! Python's threads poll the futures, and no Rust thread ever calls Python. So renewals need no GIL, and a cancelled call is a dropped
-//! future. `python/dlocks/_native.pyi` has the types of this module.
+//! Python's threads poll the futures, and no Rust thread ever calls Python. So renewals need no GIL, and a cancelled
+//! call is a dropped future. `python/dlocks/_native.pyi` has the types of this module.
 #![cfg(unix)]
 
 mod bell;

@@ -13,7 +13,8 @@ pub(crate) fn leak(value: Py<PyAny>) {
 
 /// Runs `work` on this thread, or on a new one if this thread has lost its thread-local variables, which tokio needs.
 ///
-/// uWSGI ends Python from a C exit handler. So Python's exit handlers and its teardown run after the destructors of those variables.
+/// uWSGI ends Python from a C exit handler. So Python's exit handlers and its teardown run after the destructors of
+/// those variables.
 pub(crate) fn with_thread_locals<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     if tokio::runtime::Handle::try_current().is_err_and(|error| error.is_thread_local_destroyed()) {
         std::thread::scope(|scope| scope.spawn(work).join()).unwrap_or_else(|panic| resume_unwind(panic))
@@ -22,7 +23,8 @@ pub(crate) fn with_thread_locals<T: Send>(work: impl FnOnce() -> T + Send) -> T 
     }
 }
 
-/// A child never drops the value. Its mutexes may be locked for ever there, and its descriptors may belong to other files.
+/// A child never drops the value. Its mutexes may be locked for ever there, and its descriptors may belong to other
+/// files.
 pub(crate) struct ProcessBound<T: Send> {
     process: Process,
     value: Option<T>,

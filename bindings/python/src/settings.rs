@@ -199,7 +199,8 @@ impl JobSettings {
 }
 
 impl JobSettings {
-    /// Begins a run for a caller whose own block holds the lock. Where the call would wait, it fails with `Deadlock` and `message`.
+    /// Begins a run for a caller whose own block holds the lock. Where the call would wait, it fails with `Deadlock`
+    /// and `message`.
     pub(crate) async fn begin_in_own_block(&self, locks: &Locks, message: String) -> Result<JobOutcome<JobGuard>> {
         let job = self.job(locks);
         let refusal = match job.clone().wait_at_most(Duration::ZERO).begin().await {

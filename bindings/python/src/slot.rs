@@ -23,7 +23,8 @@ pub(crate) enum Guard {
     Candidate(Campaign),
     /// The client's task holds the lock, and ends it when it learns the outcome.
     Run(Run),
-    /// Replaces a guard until its ticket exists. If `into_ticket` fails, it stays, and reports the loss to the guard's block.
+    /// Replaces a guard until its ticket exists. If `into_ticket` fails, it stays, and reports the loss to the guard's
+    /// block.
     AwaitingTicket(dlocks::Held),
 }
 
@@ -127,7 +128,8 @@ impl Slot {
         self.0.in_any_process().was_abandoned.load(Ordering::Relaxed)
     }
 
-    /// How many holders the slot's valid lock with this name allows. `None` if an exclusive or a `shared` request would not wait for it.
+    /// How many holders the slot's valid lock with this name allows. `None` if an exclusive or a `shared` request would
+    /// not wait for it.
     fn limit_for(&self, name: &str, shared: bool) -> Option<u32> {
         let place = self.0.get().ok()?;
         let locks = locked(&place.guard).as_ref().map(Guard::locks).unwrap_or_default();
@@ -158,7 +160,8 @@ impl Slot {
         Call::new(self.clone().released())
     }
 
-    /// Ends work that has raised an exception of this class. Without `is_failure`, the class also stands for a cancellation.
+    /// Ends work that has raised an exception of this class. Without `is_failure`, the class also stands for a
+    /// cancellation.
     fn give_up(&self, exception: String, is_failure: bool) -> Call {
         let slot = self.clone();
         Call::new(async move {
@@ -174,7 +177,8 @@ impl Slot {
         })
     }
 
-    /// Gives up in the background. As the callback of a weak reference, it runs no Python code that a signal could interrupt.
+    /// Gives up in the background. As the callback of a weak reference, it runs no Python code that a signal could
+    /// interrupt.
     #[pyo3(signature = (_owner = None, /))]
     pub(crate) fn abandon(&self, _owner: Option<&Bound<'_, PyAny>>) {
         self.0.in_any_process().was_abandoned.store(true, Ordering::Relaxed);

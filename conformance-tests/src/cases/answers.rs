@@ -53,7 +53,8 @@ async fn answers_are_right_during_and_after_a_fault(context: CaseContext) {
     .await;
 }
 
-/// Two locks for which one call has opposite answers. If the client takes the reply for one of them for the other's, the case notices.
+/// Two locks for which one call has opposite answers. If the client takes the reply for one of them for the other's,
+/// the case notices.
 struct Pair<'a> {
     context: &'a CaseContext,
     client: &'a Client,
@@ -100,7 +101,8 @@ impl<'a> Pair<'a> {
 
     async fn play(&self, proxy: &Proxy, mishap: Mishap) {
         let limit = if matches!(mishap, Mishap::LateReply) { NOTICED } else { OP_TIMEOUT };
-        // A write succeeds on the own lock, and a read finds something in the other one. The next call must not get that answer.
+        // A write succeeds on the own lock, and a read finds something in the other one. The next call must not get
+        // that answer.
         let is_read = matches!(self.call, "inspect" | "list");
         let [first, second] = if is_read { ["taken", "own"] } else { ["own", "taken"] };
         let first = self.request(first, limit);

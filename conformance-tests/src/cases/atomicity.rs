@@ -1,4 +1,5 @@
-//! Clients compete for a lock in each of its states. A backend often has separate code for each state, and each must act in one step.
+//! Clients compete for a lock in each of its states. A backend often has separate code for each state, and each must
+//! act in one step.
 
 use super::inject::{for_first_requests, interrupted, round_part};
 use super::races::patient_client;
@@ -115,7 +116,8 @@ async fn compete(context: &CaseContext, pasts: &[Past]) {
     }
     for variant @ (past, mode, waits) in variants {
         for_first_requests(context, &proxy, &key_of(variant), Action::Hold, ROUNDS, async |round| {
-            let reader = if past == Past::Expired { None } else { past.make(context, &direct, round.part(), mode).await };
+            let reader =
+                if past == Past::Expired { None } else { past.make(context, &direct, round.part(), mode).await };
             let request = context.request(round.part()).with_mode(mode);
             let is_taken = Cancel::new();
             let competes = async {
@@ -134,7 +136,8 @@ async fn compete(context: &CaseContext, pasts: &[Past]) {
             let call = if waits { "acquire" } else { "try_acquire" };
             assert!(
                 leases.len() <= 1,
-                "two holders: {call} ({mode}) of a lock that was {past:?} succeeded after {}, although another client got the lock meanwhile",
+                "two holders: {call} ({mode}) of a lock that was {past:?} succeeded after {}, although another client \
+                 got the lock meanwhile",
                 round.fault()
             );
             join_all(leases.iter().map(release)).await;

@@ -58,7 +58,8 @@ struct Write {
     is_stored: IsStored,
 }
 
-/// Calls that would each succeed in a healthy store. The most basic ones come first, so that a failure names the method at fault.
+/// Calls that would each succeed in a healthy store. The most basic ones come first, so that a failure names the method
+/// at fault.
 pub(super) struct Writes {
     context: CaseContext,
     client: Client,
@@ -339,7 +340,8 @@ impl Writes {
 
     async fn add_renewal(&mut self) {
         let lease = acquire_now(&self.client, &self.context.request_for("renew", self.context.ttl(30_000))).await;
-        // Only after this time does a renewal that the store lacks show in `inspect`. Record stores have no renewal of their own.
+        // Only after this time does a renewal that the store lacks show in `inspect`. Record stores have no renewal of
+        // their own.
         let lateness = self.context.capabilities.lateness;
         if self.context.capabilities.shows.remaining && (lateness < NOTICED || !self.context.can(Fault::RecordStore)) {
             sleep(lateness.min(STEADY) + drift(lease.ttl()) + NOTICED).await;

@@ -89,7 +89,8 @@ async fn other_tasks_run_during_a_call(context: CaseContext) {
     ] {
         let end = now() + PATIENCE / 2;
         let mut least = 1.0_f64;
-        // A thread sometimes waits for a mutex whose owner has no CPU, but a backend that blocks does so in every measurement.
+        // A thread sometimes waits for a mutex whose owner has no CPU, but a backend that blocks does so in every
+        // measurement.
         while least > MOST_BLOCKED && now() < end {
             let holder = context.client().await;
             let context = context.clone();

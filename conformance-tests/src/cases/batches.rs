@@ -90,8 +90,8 @@ async fn unanswered_request_for_many_locks_leaves_nothing(context: CaseContext) 
     let locks = context.locks_through(&proxy).await;
     // Without the outage, the client's next attempt would find its leases.
     for (variant, has_outage) in [("middle-cut-", true), ("middle-", false)] {
-        // The client may split its locks into any batches, but it reads each lock once, and then writes it. So the fault counts the
-        // requests for one lock, which has neighbours on both sides.
+        // The client may split its locks into any batches, but it reads each lock once, and then writes it. So the
+        // fault counts the requests for one lock, which has neighbours on both sides.
         for_first_requests(&context, &proxy, variant, Action::Stall, 2, async |round| {
             let neighbours =
                 |side: &str| names(&context.name(&format!("{side}{}", round.part()))).take(MANY / 2).collect();

@@ -23,8 +23,8 @@ declare! {
     lock_is_free_one_ttl_after_its_runtime_ended [];
 }
 
-/// Polls a future up to `polls` times, waits at most `delay` for it to finish, and then drops it. Returns the output if the future
-/// finished in time.
+/// Polls a future up to `polls` times, waits at most `delay` for it to finish, and then drops it. Returns the output if
+/// the future finished in time.
 async fn drop_after<T>(polls: usize, delay: Duration, future: impl Future<Output = T>) -> Option<T> {
     let mut future = pin!(future);
     for _ in 0..polls {

@@ -36,7 +36,8 @@ async fn clock_readings_are_right(context: CaseContext) {
     let most = second.received.since(first.sent);
     assert!(
         shown + slack >= least && shown <= most + slack,
-        "between two readings, the store's clock went on by {shown:.1?}, and the local clock by {least:.1?} to {most:.1?}"
+        "between two readings, the store's clock went on by {shown:.1?}, and the local clock by {least:.1?} to \
+         {most:.1?}"
     );
     let years = Duration::from_micros(second.unix_micros).as_secs() / (365 * 24 * 3600);
     assert!(
@@ -84,8 +85,8 @@ async fn all_replies_show_the_same_clock(context: CaseContext) {
     }
 }
 
-/// The proxy delays every reply to a client. If the client's clock readings omit this delay, the client underestimates the store's
-/// time, and writes an expiry time that is too early.
+/// The proxy delays every reply to a client. If the client's clock readings omit this delay, the client underestimates
+/// the store's time, and writes an expiry time that is too early.
 async fn clock_readings_allow_for_slow_replies(context: CaseContext) {
     let store = store(&context).await;
     let key = context.key("a");
@@ -103,7 +104,8 @@ async fn clock_readings_allow_for_slow_replies(context: CaseContext) {
     let slow = context.client_through(&proxy).await;
     let delay = slack + NOTICED;
     proxy.delay(Direction::Down, delay);
-    // Use a short TTL. The holder's deadline has a safety margin of 1% of the TTL (rule V1), and a large margin would hide the error.
+    // Use a short TTL. The holder's deadline has a safety margin of 1% of the TTL (rule V1), and a large margin would
+    // hide the error.
     let lease = acquire_now(&slow, &context.request_for("a", context.ttl(10_000))).await;
     for is_renewed in [false, true] {
         if is_renewed {

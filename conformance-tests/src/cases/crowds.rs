@@ -67,8 +67,8 @@ async fn many_waits_do_not_delay_other_calls(context: CaseContext) {
 async fn hundreds_of_waiters_get_the_lock(context: CaseContext) {
     /// The case checks that the queue keeps moving, not how long it takes to serve everybody.
     const WHOLE_CROWD: Duration = Duration::from_secs(3600);
-    // Start more than 128 waiters, the maximum queue length of some backends. If waiters poll, start fewer of them, because
-    // polling causes load.
+    // Start more than 128 waiters, the maximum queue length of some backends. If waiters poll, start fewer of them,
+    // because polling causes load.
     let size = if context.capabilities.wake == Wake::Event { 150 } else { 40 };
     let clients: [_; 4] = context.clients().await;
     let lease = acquire_now(&clients[0], &context.request("a")).await;
@@ -120,8 +120,8 @@ async fn cost_of_a_hand_over(context: &CaseContext, key: &str, waiters: usize) -
         crowd.add(&two, &context.request(key), number);
     }
     context.queued(&one, key, waiters).await;
-    // New holders and waiters send a few more requests during their first second, for example to fetch labels. Wait until they are done,
-    // so that only the hand-overs are counted.
+    // New holders and waiters send a few more requests during their first second, for example to fetch labels. Wait
+    // until they are done, so that only the hand-overs are counted.
     sleep(Duration::from_secs(1)).await;
     let before = context.harness.requests().await.expect("the harness counts requests");
     let start = now();
@@ -134,8 +134,8 @@ async fn cost_of_a_hand_over(context: &CaseContext, key: &str, waiters: usize) -
     (cost - now().since(start).as_secs_f64().floor()).max(1.0)
 }
 
-/// Measures until the cost is at most `limit`, and returns the least cost. Waiters refresh their entries together, every few seconds,
-/// which adds requests to some measurements. A backend that wakes too many waiters adds them to all.
+/// Measures until the cost is at most `limit`, and returns the least cost. Waiters refresh their entries together,
+/// every few seconds, which adds requests to some measurements. A backend that wakes too many waiters adds them to all.
 async fn least_cost(context: &CaseContext, key: &str, waiters: usize, limit: f64) -> f64 {
     let end = now() + PATIENCE;
     let mut least = f64::INFINITY;
@@ -149,8 +149,8 @@ async fn least_cost(context: &CaseContext, key: &str, waiters: usize, limit: f64
     least
 }
 
-/// Makes the case count as ignored if the store is slow. Its queues are then shorter than 64 waiters (rule E7), and the waiters'
-/// refreshes outnumber the requests of a hand-over.
+/// Makes the case count as ignored if the store is slow. Its queues are then shorter than 64 waiters (rule E7), and the
+/// waiters' refreshes outnumber the requests of a hand-over.
 async fn is_too_slow(context: &CaseContext) -> bool {
     let client = context.client().await;
     for _ in 0..10 {

@@ -136,7 +136,8 @@ async fn keys_that_differ_in_any_byte_are_different_locks(context: CaseContext) 
     }
 }
 
-/// Names that backends may use for a lock's internal data. For example, the queue of the lock `a` may have the name `a:queue`.
+/// Names that backends may use for a lock's internal data. For example, the queue of the lock `a` may have the name
+/// `a:queue`.
 const NAMES_OF_DATA: [&str; 18] = [
     "lock", "queue", "waiters", "waiting", "holders", "owner", "readers", "writer", "permits", "limit", "token",
     "tokens", "fence", "counter", "ttl", "version", "gone", "notify",

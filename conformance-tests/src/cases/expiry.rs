@@ -1,5 +1,5 @@
-//! Checks that each lease and queue entry expires at the right time. The cases vary the mode, how the client got the lease, and what
-//! other clients do to the same lock.
+//! Checks that each lease and queue entry expires at the right time. The cases vary the mode, how the client got the
+//! lease, and what other clients do to the same lock.
 
 use super::late_requests::expect_late_request_is_refused;
 use super::variants::{CROWDED, Origin, expect_stored, key_of, modes, permit, rival};
@@ -98,8 +98,9 @@ async fn longest_ttl_is_granted_in_full_or_refused(context: CaseContext) {
     expect_stored(&context, &two, request.key(), &lease, "a request with the longest TTL").await;
     renew(&lease).or_fail("a renewal").await;
     expect_stored(&context, &two, request.key(), &lease, "a renewal with the longest TTL").await;
-    // The server may have shortened the TTL without the backend noticing. If `inspect` does not show the remaining time, the case can
-    // detect this only by waiting. Skip the wait if the store takes several TTLs to end a session, because it would take too long.
+    // The server may have shortened the TTL without the backend noticing. If `inspect` does not show the remaining
+    // time, the case can detect this only by waiting. Skip the wait if the store takes several TTLs to end a
+    // session, because it would take too long.
     let declares_no_limit = capabilities.lifetime == Lifetime::Session && capabilities.ttl.max == Ttl::MAX_DURATION;
     if declares_no_limit && !capabilities.shows.remaining && capabilities.expires_after_ttls == 1 {
         let end = now() + capabilities.expires_within(USUAL_CAP) + NOTICED;
@@ -170,7 +171,8 @@ async fn short_ttl_of_a_neighbour_does_not_shorten_other_entries(context: CaseCo
         let key = context.key(&part);
         let lease = acquire_now(&one, &context.request(&part).with_mode(mode)).await;
         let end = now() + QUEUE_TTL;
-        // Add a waiter only if the lock is exclusive. In other modes, the waiter would keep the neighbour from getting a lease.
+        // Add a waiter only if the lock is exclusive. In other modes, the waiter would keep the neighbour from getting
+        // a lease.
         let waiting = (mode == Mode::Exclusive).then(|| wait_for(&three, &context.request(&part)));
         context.queued(&one, &part, waiting.iter().len()).await;
         let queue = waiters(&one, &key).await;
@@ -255,8 +257,8 @@ async fn dead_waiters_delay_others_only_until_their_entries_expire(context: Case
     context.harness.crash(crashes).await;
     let crashed = now();
     join_all(queues.iter().zip(locks).map(async |((held, ahead, last), (lease, alive, waiting))| {
-        // If the last waiter is a reader, no release is needed. It shares the lock with the holder once the dead writer's entry
-        // expires.
+        // If the last waiter is a reader, no release is needed. It shares the lock with the holder once the dead
+        // writer's entry expires.
         if *last != Shared {
             release(&lease).await;
         }
@@ -310,7 +312,8 @@ async fn expired_lock_goes_to_the_first_waiter(context: CaseContext) {
     .await;
 }
 
-/// No client writes to these locks after their entries have expired, so the store can't remove the entries during a write.
+/// No client writes to these locks after their entries have expired, so the store can't remove the entries during a
+/// write.
 async fn expired_entries_are_not_shown(context: CaseContext) {
     let [one, crashes, three] = context.clients().await;
     let mut expired = Vec::new();
@@ -350,7 +353,8 @@ enum FirstHolder {
     Expires,
 }
 
-/// One client holds a lock, and a second client's entry expires. No call touches the lock between the expiry and the call under test.
+/// One client holds a lock, and a second client's entry expires. No call touches the lock between the expiry and the
+/// call under test.
 async fn first_call_after_an_expiry_ignores_the_expired_entry(context: CaseContext) {
     use FirstHolder::{Expires, Releases, Stays};
     let [one, crashes, three] = context.clients().await;
@@ -400,8 +404,8 @@ async fn first_call_after_an_expiry_ignores_the_expired_entry(context: CaseConte
 /// More than twice the 15 s lifetime of a queue entry (rule E5), but less than the TTL of [`CaseContext::request`].
 const LONG_PAUSE: Duration = Duration::from_secs(32);
 
-/// A store may keep a lock's entries in a key, a set or an index that has its own TTL. `inspect` does not show this TTL, so the case
-/// has to wait.
+/// A store may keep a lock's entries in a key, a set or an index that has its own TTL. `inspect` does not show this
+/// TTL, so the case has to wait.
 async fn data_of_a_lock_lasts_as_long_as_its_entries(context: CaseContext) {
     if context.capabilities.lifetime == Lifetime::Lease {
         context.needs_ttl(LONG_PAUSE + 2 * STALL);

@@ -27,8 +27,8 @@ declare! {
     lock_with_any_key_and_label_is_handed_over [];
 }
 
-/// Acquires up to `most` leases, with `at_once` requests in flight. Stops after 1.2 s if it has 25, so that the case stays short on a
-/// slow store.
+/// Acquires up to `most` leases, with `at_once` requests in flight. Stops after 1.2 s if it has 25, so that the case
+/// stays short on a slow store.
 async fn acquire_many(
     client: &Client,
     most: usize,
@@ -94,8 +94,9 @@ async fn list_shows_a_thousand_locks(context: CaseContext) {
 
 async fn list_matches_any_prefix(context: CaseContext) {
     let client = context.client().await;
-    // The case uses each name both as a key and as a prefix. Backends often search from `prefix` to `prefix + "z"` or to U+FFFF, so
-    // some names contain those characters. Other names contain characters that are special in paths or escape sequences.
+    // The case uses each name both as a key and as a prefix. Backends often search from `prefix` to `prefix + "z"` or
+    // to U+FFFF, so some names contain those characters. Other names contain characters that are special in paths
+    // or escape sequences.
     let names = [
         "a",
         "a/",

@@ -93,7 +93,8 @@ async fn new_connection_reaches_the_same_locks(context: CaseContext) {
     let seen = join_all([(); 3].map(|()| is_held())).await;
     assert!(
         !seen.contains(&false),
-        "a connection that replaced a broken one does not see a held lock, so it lacks a setting of the first one, such as the database"
+        "a connection that replaced a broken one does not see a held lock, so it lacks a setting of the first one, \
+         such as the database"
     );
     release(&lease).await;
 }
@@ -136,8 +137,8 @@ async fn queue_keeps_its_order_when_a_number_gets_another_digit(context: CaseCon
     .await;
 }
 
-/// Queues waiters behind holders until the store's revision has another digit. Each holder begins before the previous one gets its
-/// waiter, so the digit arrives between a holder and its waiter, whatever else writes to the store.
+/// Queues waiters behind holders until the store's revision has another digit. Each holder begins before the previous
+/// one gets its waiter, so the digit arrives between a holder and its waiter, whatever else writes to the store.
 async fn pass_a_power_of_ten(context: &CaseContext, [one, two]: [&Client; 2]) {
     /// The case starts first, so a new store is at most this far from its next power of ten.
     const REACH: u64 = 1_000;

@@ -14,8 +14,8 @@ use dlock_core::{Acquire, Cancel, Error, ErrorKind, Lease, Lock, LockGuard, Lock
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// How long a case waits until an entry is removed. A forgotten queue entry lasts for at least ten seconds (rule E5), so a longer wait
-/// could take its expiry for its removal.
+/// How long a case waits until an entry is removed. A forgotten queue entry lasts for at least ten seconds (rule E5),
+/// so a longer wait could take its expiry for its removal.
 pub(crate) const SOON: Duration = Duration::from_secs(8);
 /// How soon a waiter must be back at work after a fault.
 pub(crate) const RECOVERY: Duration = Duration::from_secs(4);
@@ -68,8 +68,8 @@ impl Round<'_> {
         rule
     }
 
-    /// Waits until the proxy has injected the fault. If the fault targets a request after the first one, waits only for `limit`,
-    /// because the call may never send that request.
+    /// Waits until the proxy has injected the fault. If the fault targets a request after the first one, waits only for
+    /// `limit`, because the call may never send that request.
     pub(crate) async fn wait_for_fault(&self, rule: &Rule, limit: Duration) {
         let _ = tokio::time::timeout(if self.nth == 0 { PATIENCE } else { limit }, rule.triggered()).await;
     }
@@ -111,7 +111,8 @@ impl Round<'_> {
         }
     }
 
-    /// Checks the error of a call that had the fault armed. If the call has failed before the fault, the round is played again.
+    /// Checks the error of a call that had the fault armed. If the call has failed before the fault, the round is
+    /// played again.
     pub(crate) fn check_error(&self, error: &Error) {
         let call = self.call.lock().expect("the call").clone();
         self.check_error_of(call.as_deref().unwrap_or("the call"), error);
@@ -147,8 +148,8 @@ pub(crate) async fn for_each_request(
     }
 }
 
-/// Runs `play` up to `count` times. Round `n` injects the fault into the `n`th request for the round's key. Stops after a round that
-/// sends no such request. After the case's prefix, each round's key begins with `variant`.
+/// Runs `play` up to `count` times. Round `n` injects the fault into the `n`th request for the round's key. Stops after
+/// a round that sends no such request. After the case's prefix, each round's key begins with `variant`.
 pub(crate) async fn for_first_requests(
     context: &CaseContext,
     proxy: &Proxy,
@@ -195,14 +196,14 @@ pub(crate) async fn deliver(rule: &Rule) {
     rule.end();
     rule.resume();
     if rule.is_triggered() {
-        // The reply may never come. The request may be a long poll that waits for a change, or the server may have closed the
-        // connection.
+        // The reply may never come. The request may be a long poll that waits for a change, or the server may have
+        // closed the connection.
         let _ = tokio::time::timeout(OP_TIMEOUT, rule.answered()).await;
     }
 }
 
-/// Runs `call` until it returns or the proxy holds back one of its requests. In both cases, then runs `meanwhile`. Finally, forwards
-/// the request if the proxy has held one back.
+/// Runs `call` until it returns or the proxy holds back one of its requests. In both cases, then runs `meanwhile`.
+/// Finally, forwards the request if the proxy has held one back.
 pub(crate) async fn interrupted<T, U>(
     rule: &Rule,
     call: impl Future<Output = T>,
@@ -245,7 +246,8 @@ pub(crate) async fn release_guard(guard: LockGuard) {
 /// Starts to wait for a held lock. Returns the call when its client knows that it is in the queue, or the call's error.
 pub(crate) async fn queued_call(context: &CaseContext, direct: &Client, part: &str, lock: &Lock) -> Result<Acquire> {
     let mut call = lock.acquire();
-    // A backend need not report what it has seen. The reply that confirms the entry has arrived by the end of this wait.
+    // A backend need not report what it has seen. The reply that confirms the entry has arrived by the end of this
+    // wait.
     let mut is_listed = std::pin::pin!(async {
         context.queued(direct, part, 1).await;
         sleep(STALL).await;

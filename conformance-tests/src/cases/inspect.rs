@@ -255,7 +255,8 @@ async fn list_shows_each_held_lock_once(context: CaseContext) {
     }
     let listed = list(&two, context.prefix()).await;
     assert!(listed.is_empty(), "list shows locks that nobody holds: {listed:?}");
-    // The store may still contain data from the released locks. `list` must not stop at a page that contains only such leftovers.
+    // The store may still contain data from the released locks. `list` must not stop at a page that contains only such
+    // leftovers.
     let last = acquire_now(&one, &context.request("last")).await;
     let listed = list(&two, context.prefix()).await;
     assert_eq!(listed.len(), 1, "one lock is held after many were released, but list shows {listed:?}");
@@ -270,7 +271,8 @@ async fn list_is_complete_while_other_locks_change(context: CaseContext) {
         let held = if number % 2 == 0 { &mut kept } else { &mut released };
         held.push(acquire_now(&one, &context.request(&format!("{number:03}"))).await);
     }
-    // Call `list` once per kind of change. New and released locks shift the pages in opposite directions, and could cancel out.
+    // Call `list` once per kind of change. New and released locks shift the pages in opposite directions, and could
+    // cancel out.
     for change in ["acquired", "released"] {
         let mut list = two.list(context.prefix());
         let mut listed = vec![list.next().await.expect("list shows nothing").must("list").key];
@@ -363,8 +365,8 @@ async fn broken_lock_is_free_and_its_holder_is_notified(context: CaseContext) {
     expect_loss(&error, LostCause::Revoked, "the renewal of a broken lock");
     expect_held(&one, &context.request("a")).await;
     release(&next).await;
-    // A guard must report the loss even if the application makes no further calls. The renewal that finds the loss may need two
-    // requests, and gets less than a quarter of the TTL for them (rule K1).
+    // A guard must report the loss even if the application makes no further calls. The renewal that finds the loss may
+    // need two requests, and gets less than a quarter of the TTL for them (rule K1).
     let ttl = context.ttl(6_000);
     let guard = locks.lock(context.name("b")).ttl(ttl).acquire().or_fail("acquire").await;
     // A second task waits for the same lock and gives up. The client must still keep watching the guard's lease.

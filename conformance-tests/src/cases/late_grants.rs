@@ -114,13 +114,13 @@ async fn grant_for_an_expired_queue_entry_is_ignored(context: CaseContext) {
     let first = acquire_now(&direct, &context.request("a")).await;
     let ttl = context.ttl(1_000);
     let request = context.request_for("a", ttl).with_op_timeout(4 * OP_TIMEOUT);
-    // The proxy drops the reply to the waiter's first request, and delays the second request. As a result, the grant for the old
-    // queue entry arrives first.
+    // The proxy drops the reply to the waiter's first request, and delays the second request. As a result, the grant
+    // for the old queue entry arrives first.
     let asks = Requests::with(&context.name("a"));
     proxy.freeze(Direction::Down);
     let late = wait_through_faults(&client, &request);
-    // With some backends, a waiter needs a reply from the store before it can join the queue. Continue after the timeout, even if the
-    // waiter has not joined yet.
+    // With some backends, a waiter needs a reply from the store before it can join the queue. Continue after the
+    // timeout, even if the waiter has not joined yet.
     let _ = tokio::time::timeout(OP_TIMEOUT, context.queued(&direct, "a", 1)).await;
     proxy.cut().await;
     sleep(ttl.mul_f64(0.6)).await;

@@ -70,7 +70,8 @@ async fn waiter_that_gave_up_does_not_come_back(context: CaseContext) {
     .await;
 }
 
-/// The first request is delayed, and the repeated request gets the lock. The first request arrives after the lease has ended.
+/// The first request is delayed, and the repeated request gets the lock. The first request arrives after the lease has
+/// ended.
 async fn lock_stays_free_after_its_guard_has_ended(context: CaseContext) {
     let direct = context.client().await;
     join_all(["released", "broken"].map(async |end| {
@@ -137,7 +138,8 @@ async fn renewal_does_not_restore_a_lease(context: CaseContext) {
     .await;
 }
 
-/// Acquires a lease, arms the round's fault, and renews the lease. Returns `None` if the renewal failed before it reached the proxy.
+/// Acquires a lease, arms the round's fault, and renews the lease. Returns `None` if the renewal failed before it
+/// reached the proxy.
 async fn delay_a_renewal(round: &Round<'_>, client: &Client, request: &Request) -> Option<(Arc<dyn Lease>, Rule)> {
     let lease = acquire_again(client, request).await;
     let before = lease.deadline().at();
@@ -166,8 +168,8 @@ async fn withdrawal_is_remembered_for_a_long_time(context: CaseContext) {
     join_all(variants.map(|variant| expect_late_request_is_refused(&context, &direct, variant, VERY_LATE))).await;
 }
 
-/// Holds back an acquire request, and calls `withdraw` or `break_lock` for its holder id. Delivers the request after `delay`, and
-/// checks that it does not get the lock. With `is_repeated`, the client first repeats the request.
+/// Holds back an acquire request, and calls `withdraw` or `break_lock` for its holder id. Delivers the request after
+/// `delay`, and checks that it does not get the lock. With `is_repeated`, the client first repeats the request.
 pub(super) async fn expect_late_request_is_refused(
     context: &CaseContext,
     direct: &Client,
@@ -177,7 +179,8 @@ pub(super) async fn expect_late_request_is_refused(
     let part = key_of((call, is_repeated));
     let proxy = context.proxy().await;
     let client = context.impatient_client(&proxy).await;
-    // Use another lock first. A client of a record store can then send its write as the first request, without a read before it.
+    // Use another lock first. A client of a record store can then send its write as the first request, without a read
+    // before it.
     context.with_suffix(&format!("first{part}")).warm_up(&client).await;
     let request = context.request(&part).with_op_timeout(OP_TIMEOUT);
     let rule = proxy.on(Requests::with(request.key().as_str()), 0, Action::Hold);
@@ -190,7 +193,8 @@ pub(super) async fn expect_late_request_is_refused(
     }
     assert!(rule.is_triggered(), "the proxy held back no request, because no request contained the lock's key");
     let end = now() + delay;
-    // End other leases of this lock in every possible way. The store must still remember that it has to refuse the delayed request.
+    // End other leases of this lock in every possible way. The store must still remember that it has to refuse the
+    // delayed request.
     let other = || context.short_request(&part);
     let broken = acquire_now(direct, &other()).await;
     direct.break_lock(request.key(), &broken.holder()).or_fail("break_lock").await;
@@ -239,7 +243,8 @@ async fn reply_after_the_deadline_does_not_restore_a_lease(context: CaseContext)
     }
 }
 
-/// The reply to a renewal or keep-alive arrives after the client has sent its next request. That next request never reaches the store.
+/// The reply to a renewal or keep-alive arrives after the client has sent its next request. That next request never
+/// reaches the store.
 async fn late_reply_does_not_confirm_a_later_renewal(context: CaseContext) {
     let proxy = context.proxy().await;
     let direct = context.client().await;

@@ -163,8 +163,8 @@ async fn second_release_does_not_affect_the_next_holder(context: CaseContext) {
     }
 }
 
-/// A release can consist of several requests. In each round, the test delays a different request until another client holds the
-/// lock.
+/// A release can consist of several requests. In each round, the test delays a different request until another client
+/// holds the lock.
 async fn delayed_release_does_not_affect_the_next_holder(context: CaseContext) {
     let proxy = context.proxy().await;
     let direct = context.client().await;

@@ -102,7 +102,8 @@ async fn other_clients_get_their_turn(context: CaseContext) {
         let request = context.request("a").with_label("another client");
         let waiting = wait_for(&other, &request);
         if !shows_order {
-            // Without a visible FIFO queue, the case can't limit the busy client's leases. Check only that the waiter gets the lock.
+            // Without a visible FIFO queue, the case can't limit the busy client's leases. Check only that the waiter
+            // gets the lock.
             let what = "another client gets a lock that a busy client keeps releasing and acquiring";
             release(&waiting.granted_within(2 * PATIENCE, what).await.lease).await;
             continue;
@@ -213,7 +214,8 @@ async fn tasks_with_different_settings_have_their_own_lease(context: CaseContext
 async fn outage_is_reported_to_all_tasks_at_once(context: CaseContext) {
     let proxy = context.proxy().await;
     let direct = context.client().await;
-    // A waiter that relies on notifications may not notice the outage until its queue entry or session is due for renewal.
+    // A waiter that relies on notifications may not notice the outage until its queue entry or session is due for
+    // renewal.
     let ttl = context.ttl(4_000);
     let builder = context.builder(context.impatient_client(&proxy).await).ttl(ttl);
     let locks = builder.op_timeout(STEADY).outage(STEADY).build().expect("a client");

@@ -238,7 +238,8 @@ async fn repeated_release_affects_only_its_own_lease(context: CaseContext) {
         if let Err(error) = first {
             round.check_error(&error);
         }
-        // The renewal may find no lease, because the release has removed it. That does not mean that the lock was lost (rule R4).
+        // The renewal may find no lease, because the release has removed it. That does not mean that the lock was lost
+        // (rule R4).
         let _ = lease.renew(now() + OP_TIMEOUT).await;
         let request = round.request();
         let next = match inspect(&direct, &round.key()).await.is_held() {
@@ -294,7 +295,8 @@ async fn unanswered_renewal_keeps_the_lease(context: CaseContext) {
         assert_eq!(lease.deadline().cause(), None, "a lease was lost because the reply to its renewal was lost");
         assert!(lease.deadline().at() >= before, "a renewal without a reply moved the deadline back");
         round.expect_holder(&direct, &lease).await;
-        // So soon after the grant, a renewal may gain less time than a slow reading of the store's clock costs (rule C3).
+        // So soon after the grant, a renewal may gain less time than a slow reading of the store's clock costs (rule
+        // C3).
         eventually(PATIENCE, "a later renewal moves the deadline", async || {
             retry("the next renewal", async || lease.renew(now() + OP_TIMEOUT).await).await;
             lease.deadline().at() > before
@@ -384,8 +386,8 @@ async fn waiter_that_gives_up_on_a_bad_connection_leaves_nothing(context: CaseCo
     .await;
 }
 
-/// Starts a waiter with a time limit, and returns when the waiter is in the queue. Retries with a longer limit if the waiter times
-/// out first.
+/// Starts a waiter with a time limit, and returns when the waiter is in the queue. Retries with a longer limit if the
+/// waiter times out first.
 async fn queued_with_limit(context: &CaseContext, locks: &Locks, direct: &Client, part: &str) -> (Duration, Acquire) {
     let mut limit = Duration::from_millis(300);
     loop {

@@ -29,8 +29,8 @@ pub(super) async fn read_after_fault(client: &Client, name: &LockKey) -> Option<
     retry("read_note works after a fault", async || limited(notes_of(client).read_note(name)).await).await
 }
 
-/// Runs `play` for each request of a swap that creates a note, and of one that replaces a note. `play` gets a client behind a proxy, and
-/// the note that this client has read.
+/// Runs `play` for each request of a swap that creates a note, and of one that replaces a note. `play` gets a client
+/// behind a proxy, and the note that this client has read.
 #[allow(clippy::future_not_send, reason = "a case runs on one thread")]
 async fn for_each_swap(
     context: &CaseContext,

@@ -65,7 +65,8 @@ fn expect_text(call: &str, found: Option<&str>, written: &str) {
     if let Some(kept) = kept.filter(|kept| kept.len() < written.trim_end().len() && written.starts_with(kept)) {
         blame("`swap_note`, with a long text");
         panic!(
-            "the store has cut a note: {} bytes were written, and {call} returned the first {}; make room for Note::MAX_BYTES ({})",
+            "the store has cut a note: {} bytes were written, and {call} returned the first {}; make room for \
+             Note::MAX_BYTES ({})",
             written.len(),
             kept.len(),
             Note::MAX_BYTES

@@ -1,4 +1,5 @@
-//! The cases of the group `record_store` for the writes that a store may offer besides `swap`. Each must be as atomic as `swap`.
+//! The cases of the group `record_store` for the writes that a store may offer besides `swap`. Each must be as atomic
+//! as `swap`.
 
 use super::row::{Row, read, store};
 use crate::any_store::{AnyRecordStore, AnyVersion};
@@ -19,7 +20,8 @@ async fn stores(context: &CaseContext) -> Vec<AnyRecordStore> {
     join_all((0..WRITERS).map(|_| store(context))).await
 }
 
-/// Lets all stores write at once. Each writes `change` with another token. Returns the records that they report as written.
+/// Lets all stores write at once. Each writes `change` with another token. Returns the records that they report as
+/// written.
 #[allow(clippy::future_not_send, reason = "each case has its own thread")]
 async fn compete(
     stores: &[AnyRecordStore],

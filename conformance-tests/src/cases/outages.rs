@@ -160,8 +160,8 @@ async fn lock_is_lost_in_time(context: &CaseContext, outage: Outage) {
     assert!(matches!(error.kind(), ErrorKind::LeaseLost | ErrorKind::Unavailable), "{}", error.chain());
     let requests = proxy.count(Requests::all());
     proxy.heal().await;
-    // The late release of the lost lock must not free the next holder's lock. If the client's session has ended, no release request
-    // is sent.
+    // The late release of the lost lock must not free the next holder's lock. If the client's session has ended, no
+    // release request is sent.
     let last = now() + 2 * OP_TIMEOUT;
     while context.capabilities.lifetime != Lifetime::Session && requests.seen() == 0 && now() < last {
         sleep(Duration::from_millis(5)).await;
@@ -244,7 +244,8 @@ async fn silent_connections_are_replaced(context: CaseContext) {
         eventually(PATIENCE, "a request succeeds after a connection stopped responding", async || {
             let request = context.request(&part).with_op_timeout(OP_TIMEOUT / 4);
             let tried = within(PATIENCE, "try_acquire answers", client.try_acquire(&request)).await;
-            // The fault may have gone to an earlier call that had given up. Its reply, which triggers the rule, may never come.
+            // The fault may have gone to an earlier call that had given up. Its reply, which triggers the rule, may
+            // never come.
             let is_earlier_stalled = !is_first.swap(false, Ordering::Relaxed) && rule.seen() > 1;
             assert!(tried.is_err() || is_earlier_stalled, "try_acquire got no reply, but it answered {tried:?}");
             rule.is_triggered() || is_earlier_stalled
@@ -266,7 +267,8 @@ async fn silent_connections_are_replaced(context: CaseContext) {
 }
 
 async fn clients_survive_a_restart_of_the_server(context: CaseContext) {
-    // The restart must take less time than the TTL, but the case waits for a third of the TTL. So try a short one first.
+    // The restart must take less time than the TTL, but the case waits for a third of the TTL. So try a short one
+    // first.
     for longer in [1, 4, 12] {
         if survives_a_restart(&context, &format!("{longer}-"), context.ttl(4_000 * longer)).await {
             return;

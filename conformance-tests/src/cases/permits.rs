@@ -1,4 +1,5 @@
-//! The cases of the group `modes` for several permits that become free at once, for large limits, and for limits that change.
+//! The cases of the group `modes` for several permits that become free at once, for large limits, and for limits that
+//! change.
 
 use super::variants::{CROWDED, key_of, mixes_limits, permit};
 use crate::case::declare;

@@ -1,4 +1,5 @@
-//! Cases in which a client could defeat itself: many tasks on one lock, and calls with short time limits during an outage.
+//! Cases in which a client could defeat itself: many tasks on one lock, and calls with short time limits during an
+//! outage.
 
 use crate::case::declare;
 use crate::context::{CaseContext, OP_TIMEOUT, OrFail, PATIENCE, now, sleep};

@@ -32,7 +32,8 @@ async fn deletion_spares_a_lock_that_was_taken_after_the_scan(context: CaseConte
     let is_deleted = purging.delete(&key, &version).await;
     assert!(
         purging.has(&key).await,
-        "two holders: Purge::delete removed the record of a held lock, although it had the version from before the grant"
+        "two holders: Purge::delete removed the record of a held lock, although it had the version from before the \
+         grant"
     );
     assert!(!is_deleted, "Purge::delete returned true, although the record is still there");
     expect_held(&two, &context.request("a")).await;
@@ -120,7 +121,8 @@ async fn lock_works_after_its_record_was_deleted(context: CaseContext) {
     purging.write(&key, &idle()).await;
     let mut last = acquire_now(&one, &context.request("a")).await;
     release(&last).await;
-    // The first client still has the deleted record in its cache. The record of the second round has a holder, as after a crash.
+    // The first client still has the deleted record in its cache. The record of the second round has a holder, as after
+    // a crash.
     for (client, other) in [(&one, &two), (&two, &one)] {
         purge(&purging, &key).await;
         let next = acquire_now(client, &context.request("a")).await;

@@ -20,7 +20,8 @@ declare! {
     calls_fail_in_time_when_the_server_is_silent [Records];
 }
 
-/// Returns a direct client, a proxy, and a client behind that proxy. Ends the case if no fault can reach the store's connection.
+/// Returns a direct client, a proxy, and a client behind that proxy. Ends the case if no fault can reach the store's
+/// connection.
 async fn connect(context: &CaseContext, op_timeout: Duration) -> (Purging, Proxy, Purging) {
     let direct = Purging::connect(context).await;
     if !context.harness.faults().contains(&Fault::Proxy) {

@@ -86,7 +86,8 @@ async fn scan_takes_its_time_in_the_right_unit(context: CaseContext) {
     }
     assert!(
         found.is_empty(),
-        "Purge::scan_unused takes its time in the wrong unit: {key} is {age:.1?} old, but was returned as unused for {UNUSED_FOR:?}"
+        "Purge::scan_unused takes its time in the wrong unit: {key} is {age:.1?} old, but was returned as unused for \
+         {UNUSED_FOR:?}"
     );
 }
 
@@ -124,7 +125,8 @@ async fn every_write_counts_as_a_use(context: CaseContext) {
         let Some((key, write)) = keys.iter().zip(&writes).find(|(key, _)| is_listed(*key)) else { return };
         assert!(
             took + ROUNDING + purging.store.clock_margin() >= unused_for,
-            "{key} was written ({write:?}) at most {took:?} ago, but Purge::scan_unused returned it as unused for {unused_for:?}"
+            "{key} was written ({write:?}) at most {took:?} ago, but Purge::scan_unused returned it as unused for \
+             {unused_for:?}"
         );
         // The calls took so long that the record may really be that old.
         unused_for *= 2;

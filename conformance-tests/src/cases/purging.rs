@@ -81,7 +81,8 @@ impl Purging {
         all.into_iter().collect()
     }
 
-    /// Scans until the result has the present version of each of `keys`. A scan may lag, because a stale version deletes nothing.
+    /// Scans until the result has the present version of each of `keys`. A scan may lag, because a stale version
+    /// deletes nothing.
     pub(super) async fn scan_until(&self, prefix: &str, unused_for: Duration, keys: &[LockKey]) -> Found {
         let mut wanted = Vec::new();
         for key in keys {
@@ -98,8 +99,8 @@ impl Purging {
             if is_last {
                 blame("`Purge::scan_unused`");
                 panic!(
-                    "nobody has written {key} for {PATIENCE:?}, and its version is {version:?}, but Purge::scan_unused of \
-                     {prefix:?} and {unused_for:?} returns {:?} for it",
+                    "nobody has written {key} for {PATIENCE:?}, and its version is {version:?}, but \
+                     Purge::scan_unused of {prefix:?} and {unused_for:?} returns {:?} for it",
                     shown(*key)
                 );
             }

@@ -10,7 +10,8 @@ declare! {
     tokens_do_not_run_ahead_of_the_clock [TokensSurviveLoss];
 }
 
-/// A range of 1,024 tokens lasts a millisecond on the store's clock, so only leases in quick succession can begin inside it.
+/// A range of 1,024 tokens lasts a millisecond on the store's clock, so only leases in quick succession can begin
+/// inside it.
 async fn next_lease_begins_after_the_range_at_any_speed(context: CaseContext) {
     let clients: [_; 2] = context.clients().await;
     let end = now() + Duration::from_millis(300);

@@ -125,7 +125,8 @@ impl Model {
         Record { last_token, last_exclusive: last_token - 2, holders, queue }
     }
 
-    /// Returns a change. With `is_stale`, it expects no record or an old version, unless the key has never had a record.
+    /// Returns a change. With `is_stale`, it expects no record or an old version, unless the key has never had a
+    /// record.
     fn change(&mut self, index: usize, shape: Shape, is_stale: bool) -> Change<AnyVersion> {
         let next = self.record(shape);
         let Stored { key, present, old_versions } = &self.rows[index];

@@ -82,7 +82,8 @@ async fn version_is_never_used_again(context: CaseContext) {
     }
 }
 
-/// Wipes the store before writing each of two records. If the version counter restarts, both records get the same version.
+/// Wipes the store before writing each of two records. If the version counter restarts, both records get the same
+/// version.
 async fn old_version_is_refused_after_a_loss_of_data(context: CaseContext) {
     context.harness.lose_data().await.expect("the harness deletes all data");
     let old = Row::new(&context, "a").await;
@@ -104,7 +105,8 @@ async fn old_version_is_refused_after_a_loss_of_data(context: CaseContext) {
     });
     assert!(
         matches!(swapped.await, SwapOutcome::Conflict(_)),
-        "the store lost its data, and the old holder could overwrite the new holder's lease: their versions are {:?} and {:?}",
+        "the store lost its data, and the old holder could overwrite the new holder's lease: their versions are {:?} \
+         and {:?}",
         old.version,
         new.version
     );
@@ -309,7 +311,8 @@ async fn swap_to_an_idle_record_needs_the_current_version(context: CaseContext) 
         change.next.holders.clear();
         assert!(
             !matches!(swap_until_not_throttled(&row.store, &change).await, SwapOutcome::Written { .. }),
-            "a swap that writes an idle record succeeded, although it expected version {expected:?} and the store had {:?}",
+            "a swap that writes an idle record succeeded, although it expected version {expected:?} and the store had \
+             {:?}",
             row.version
         );
         row.check_unchanged("a refused swap to an idle record").await;

@@ -56,8 +56,8 @@ async fn wait_through_a_fault(context: &CaseContext, round: &Round<'_>, [client,
     let second = wait_for(direct, &behind);
     second.queued(&behind).await;
     sleep(NOTICED).await;
-    // If the proxy has held back a request, forward it now. Other kinds of fault stay armed, and may hit a request during the
-    // hand-over.
+    // If the proxy has held back a request, forward it now. Other kinds of fault stay armed, and may hit a request
+    // during the hand-over.
     rule.resume();
     if rule.is_triggered() && round.action() == Action::Hold {
         deliver(&rule).await;
@@ -82,7 +82,8 @@ async fn wait_through_a_fault(context: &CaseContext, round: &Round<'_>, [client,
     round.expect_free(direct).await;
 }
 
-/// The holder releases some locks while the waiters' client is reconnecting, and the other locks after it has reconnected.
+/// The holder releases some locks while the waiters' client is reconnecting, and the other locks after it has
+/// reconnected.
 async fn waiters_are_notified_after_each_outage(context: CaseContext) {
     // A waiter that has missed the notification repeats its request only after five seconds (rule E5).
     let limit = Duration::from_secs(2) + context.hand_over_limit();
@@ -238,7 +239,8 @@ async fn every_change_survives_a_restart(context: CaseContext) {
         }
     }
     if context.capabilities.lifetime == Lifetime::Lease {
-        // Wait before renewing, so that a lost renewal changes the expiry time by more than the tolerance of the check below.
+        // Wait before renewing, so that a lost renewal changes the expiry time by more than the tolerance of the check
+        // below.
         sleep(context.capabilities.lateness.min(SOON) + NOTICED).await;
     }
     let renewed = now();
@@ -271,8 +273,8 @@ async fn every_change_survives_a_restart(context: CaseContext) {
 }
 
 async fn old_leases_are_lost_after_a_loss_of_data(context: CaseContext) {
-    // Start with an empty store. The store's counters for sessions, entries and versions then repeat their values after the second loss
-    // of data, so old and new leases may get the same numbers.
+    // Start with an empty store. The store's counters for sessions, entries and versions then repeat their values after
+    // the second loss of data, so old and new leases may get the same numbers.
     context.harness.lose_data().await.expect("the harness deletes all data");
     let one = context.client().await;
     let hold_all = async |client: &Client| {

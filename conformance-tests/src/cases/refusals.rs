@@ -186,7 +186,8 @@ async fn holder_and_job_outlast_a_brief_refusal(context: CaseContext) {
     }
 }
 
-/// Asks for free locks with short time limits, until the future is dropped. A caller may get one, because a store may let some writes pass.
+/// Asks for free locks with short time limits, until the future is dropped. A caller may get one, because a store may
+/// let some writes pass.
 async fn ask_for_free_locks(context: &CaseContext, locks: &Locks, refusal: &str) {
     let when = describe(refusal);
     let ask = async |caller: u64| {

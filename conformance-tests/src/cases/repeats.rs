@@ -36,7 +36,8 @@ async fn repeated_call_changes_nothing(context: CaseContext) {
     let [one, two] = context.clients().await;
     let request = context.request("a");
     let first = acquire_now(&one, &request).await;
-    // Acquire and release another lock in the meantime. The repeated request must still return the token of the first request.
+    // Acquire and release another lock in the meantime. The repeated request must still return the token of the first
+    // request.
     release(&acquire_now(&two, &context.request("other")).await).await;
     let again = acquire_now(&one, &request).await;
     let ids = |lease: &Arc<dyn Lease>| (lease.holder(), lease.token());
@@ -140,8 +141,8 @@ async fn overtaken_by_its_withdrawal(context: &CaseContext, scenario: &LateAcqui
         // The cancellation arrives before the delayed request, unless both use the same connection.
         let withdrawn = in_time(OP_TIMEOUT + NOTICED, "a withdrawal", client.withdraw(&request)).await;
         if rule.is_triggered() && !late_by.is_zero() {
-            // Cancel a second request, which has a short TTL. After that TTL has passed, the store must still remember the first
-            // cancellation.
+            // Cancel a second request, which has a short TTL. After that TTL has passed, the store must still remember
+            // the first cancellation.
             direct.withdraw(&context.short_request(round.part())).or_fail("the withdrawal of another request").await;
             sleep(late_by).await;
         }
@@ -167,7 +168,8 @@ async fn overtaken_by_its_withdrawal(context: &CaseContext, scenario: &LateAcqui
     .await;
 }
 
-/// The first acquire request is delayed, and the repeated request gets the lock. After `break_lock`, the first request arrives.
+/// The first acquire request is delayed, and the repeated request gets the lock. After `break_lock`, the first request
+/// arrives.
 async fn acquire_that_arrives_after_a_break_does_not_restore_the_lease(context: CaseContext) {
     let proxy = context.proxy().await;
     let direct = context.client().await;

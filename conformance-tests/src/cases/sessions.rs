@@ -53,8 +53,8 @@ async fn hold(context: &CaseContext, locks: &Locks, part: &str) -> LockGuard {
     retry("acquire", async || lock.acquire().await).await
 }
 
-/// Breaks a lock whose guard is still valid, and returns the guard. A guard that is already lost would not test the watch. If an earlier
-/// fault has made the holder lose its lock, this function acquires a new lock and breaks that one.
+/// Breaks a lock whose guard is still valid, and returns the guard. A guard that is already lost would not test the
+/// watch. If an earlier fault has made the holder lose its lock, this function acquires a new lock and breaks that one.
 async fn break_valid_lock(context: &CaseContext, locks: &Locks, breaker: &Client, mut guard: LockGuard) -> LockGuard {
     let end = now() + PATIENCE;
     while !guard.is_valid() {
@@ -275,7 +275,8 @@ async fn every_call_copes_with_an_ended_session(context: CaseContext) {
     }
 }
 
-/// The lease is neither released nor dropped, and its TTL outlasts the case. So only the end of the session can free the lock.
+/// The lease is neither released nor dropped, and its TTL outlasts the case. So only the end of the session can free
+/// the lock.
 async fn close_ends_the_session_and_its_entries(context: CaseContext) {
     let [client, other] = context.clients().await;
     if client.name() == "move" {

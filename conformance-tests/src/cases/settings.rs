@@ -1,4 +1,5 @@
-//! Cases in which a healthy store must grant the lock with any legal settings, and in which a failed wait must name its true cause.
+//! Cases in which a healthy store must grant the lock with any legal settings, and in which a failed wait must name its
+//! true cause.
 
 use crate::case::declare;
 use crate::context::{

@@ -86,7 +86,8 @@ async fn backend_pauses(context: &CaseContext) {
             Duration::from_secs(requests) <= took * MOST_REQUESTS
                 && Duration::from_secs(wake_ups) <= took * MOST_REQUESTS * WAKE_UPS_PER_REQUEST
                 && computed <= took / 2,
-            "a waiter spins: in {took:.1?}, it sent {requests} requests, was woken {wake_ups} times and computed for {computed:.1?}"
+            "a waiter spins: in {took:.1?}, it sent {requests} requests, was woken {wake_ups} times and computed for \
+             {computed:.1?}"
         );
         release(&lease).await;
     };

@@ -49,8 +49,9 @@ impl Default for TokenOrderCheck {
 const READER_FIRST: &str = "reader-first";
 
 impl TokenOrderCheck {
-    /// Returns one check in which a writer acquires first, and one in which a reader does, if the backend has shared locks.
-    /// If the store loses its token counter, the next lease may restore it. Only the mode of that lease is then tested.
+    /// Returns one check in which a writer acquires first, and one in which a reader does, if the backend has shared
+    /// locks. If the store loses its token counter, the next lease may restore it. Only the mode of that lease is
+    /// then tested.
     fn for_each_first_mode(context: &CaseContext) -> Vec<Self> {
         let parts = [Some("writer-first"), context.capabilities.shared.then_some(READER_FIRST)];
         parts.into_iter().flatten().map(|part| Self { part, last: 0 }).collect()
@@ -64,7 +65,8 @@ impl TokenOrderCheck {
         self.next_of(client, context, after).await;
     }
 
-    /// Checks the tokens of the next lease. For the failure message, `after` names the previous event, such as "a release".
+    /// Checks the tokens of the next lease. For the failure message, `after` names the previous event, such as "a
+    /// release".
     fn next(&mut self, lease: &Arc<dyn Lease>, after: &str) {
         let last = self.last;
         let first = lease.token().0;
@@ -97,12 +99,13 @@ impl TokenOrderCheck {
     }
 }
 
-/// If the token is a timestamp, waits until the clock has passed it. Before then, a store must not delete the lock's data (rule F1).
+/// If the token is a timestamp, waits until the clock has passed it. Before then, a store must not delete the lock's
+/// data (rule F1).
 pub(super) async fn clock_passes(token: u64) {
     let unix_time = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("a time after 1970");
     let ahead = Duration::from_micros(token).saturating_sub(unix_time);
-    // If the store reports its time in whole seconds, a token can be a few seconds ahead. If the token is any further ahead, it is not
-    // a timestamp.
+    // If the store reports its time in whole seconds, a token can be a few seconds ahead. If the token is any further
+    // ahead, it is not a timestamp.
     if ahead < Duration::from_secs(5) {
         sleep(ahead + Duration::from_millis(10)).await;
     }
@@ -230,7 +233,8 @@ fn check_floor(lease: &Arc<dyn Lease>, last_exclusive: FencingToken) -> FencingT
     let floor = floor.expect("the backend declares fence floors, but a lease has none");
     assert!(
         last_exclusive <= floor && floor < token,
-        "the floor {floor} is not between {last_exclusive}, the last exclusive token, and the lease's own token {token}"
+        "the floor {floor} is not between {last_exclusive}, the last exclusive token, and the lease's own token \
+         {token}"
     );
     floor
 }
@@ -288,8 +292,8 @@ async fn grow_past_the_whole_range_of_a_lease(context: CaseContext) {
     }
 }
 
-/// Tries to acquire the lock, but delays one request until another client holds the lock. By then, all data written by the attempt has
-/// expired.
+/// Tries to acquire the lock, but delays one request until another client holds the lock. By then, all data written by
+/// the attempt has expired.
 async fn delayed_try_gets_the_token_of_its_turn(context: CaseContext) {
     let proxy = context.proxy().await;
     let direct = context.client().await;

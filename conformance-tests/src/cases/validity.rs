@@ -73,7 +73,8 @@ enum Reply {
     NewSession,
 }
 
-/// The reply is delayed. A client that counts the TTL from the moment when the reply arrives would trust its lease for too long (rule V1).
+/// The reply is delayed. A client that counts the TTL from the moment when the reply arrives would trust its lease for
+/// too long (rule V1).
 async fn validity_ends_before_the_next_grant_on_a_slow_connection(context: CaseContext) {
     let proxy = context.proxy().await;
     let direct = context.client().await;
@@ -125,7 +126,8 @@ async fn validity_ends_before_the_next_grant_on_a_slow_connection(context: CaseC
     }
 }
 
-/// Only keep-alives extend a session. A lease must therefore end with its session, even if it was acquired after the session began.
+/// Only keep-alives extend a session. A lease must therefore end with its session, even if it was acquired after the
+/// session began.
 async fn validity_of_a_later_lease_ends_with_its_session(context: CaseContext) {
     let proxy = context.proxy().await;
     let direct = context.client().await;
@@ -140,7 +142,8 @@ async fn validity_of_a_later_lease_ends_with_its_session(context: CaseContext) {
     release(&next.lease).await;
 }
 
-/// If the reply to `acquire` is lost, dlock-core repeats the request. The first request may already have started the lease.
+/// If the reply to `acquire` is lost, dlock-core repeats the request. The first request may already have started the
+/// lease.
 async fn validity_after_a_repeated_acquire_ends_before_the_next_grant(context: CaseContext) {
     let [one, two] = context.clients().await;
     let request = context.short_request("a");
@@ -177,7 +180,8 @@ async fn validity_of_a_dead_client_ends_before_the_next_grant(context: CaseConte
 async fn validity_of_a_handed_over_lease_ends_before_the_next_grant(context: CaseContext) {
     let [one, two, three] = context.clients().await;
     let ttl = context.steady_ttl();
-    // Delay the hand-over, so that it happens well after the waiter's request (rule E6). The second delay exceeds the TTL.
+    // Delay the hand-over, so that it happens well after the waiter's request (rule E6). The second delay exceeds the
+    // TTL.
     join_all([("short", ttl / 4), ("long", ttl + ttl / 4)].map(async |(part, delay)| {
         let first = acquire_now(&one, &context.request(part)).await;
         let waiting = wait_for(&two, &context.request_for(part, ttl));
@@ -210,7 +214,8 @@ async fn handed_over_lease_gets_its_whole_ttl(context: CaseContext) {
         let in_client = lease.deadline().at().since(now());
         assert!(
             in_client <= in_store + context.capabilities.lateness,
-            "after {step}, the holder trusts its lease for {in_client:.1?}, but the store keeps it for only {in_store:.1?}"
+            "after {step}, the holder trusts its lease for {in_client:.1?}, but the store keeps it for only \
+             {in_store:.1?}"
         );
         renew(&lease).or_fail("a renewal").await;
     }

@@ -1,4 +1,5 @@
-//! The modes of a lease, and the ways to get one. A backend often has separate code for each variant, so many cases try them all.
+//! The modes of a lease, and the ways to get one. A backend often has separate code for each variant, so many cases try
+//! them all.
 
 use crate::context::{CaseContext, Client, NOTICED, acquire_now, inspect, now, release, retry, sleep, wait_for};
 use crate::delay::failed;
@@ -8,8 +9,8 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Extra time for cases that use many locks at once, because their calls delay each other. These cases still detect a missed
-/// notification, because it delays a waiter by much more than this.
+/// Extra time for cases that use many locks at once, because their calls delay each other. These cases still detect a
+/// missed notification, because it delays a waiter by much more than this.
 pub(crate) const CROWDED: Duration = Duration::from_secs(1);
 
 pub(crate) fn permit(limit: u32) -> Mode {
@@ -140,11 +141,13 @@ pub(crate) async fn expect_stored(
     };
     assert!(
         trusted.is_zero() || !stored.is_zero() && trusted <= stored + context.capabilities.lateness,
-        "after {after}, the holder of {key} trusts its lease for {trusted:.1?}, but the store keeps it for {stored:.1?}"
+        "after {after}, the holder of {key} trusts its lease for {trusted:.1?}, but the store keeps it for \
+         {stored:.1?}"
     );
 }
 
-/// Whether the backend lets permits with different limits wait for each other. Otherwise, it must refuse the later request.
+/// Whether the backend lets permits with different limits wait for each other. Otherwise, it must refuse the later
+/// request.
 pub(super) async fn mixes_limits(context: &CaseContext, client: &Client) -> bool {
     let request = |limit| context.request("limits").with_mode(permit(limit));
     let first = acquire_now(client, &request(2)).await;

@@ -71,7 +71,8 @@ async fn broken_lock_goes_to_the_waiter_in_time(context: CaseContext) {
     release(&next.lease).await;
 }
 
-/// The lock is released 0 to 9 ms after the waiter calls `acquire`, so some releases happen just after it joins the queue.
+/// The lock is released 0 to 9 ms after the waiter calls `acquire`, so some releases happen just after it joins the
+/// queue.
 async fn release_while_a_waiter_joins_is_noticed(context: CaseContext) {
     let [one, two] = context.clients().await;
     for round in 0..40 {
@@ -174,7 +175,8 @@ async fn waiters_are_granted_in_order_of_arrival(context: CaseContext) {
     release(&lease).await;
     let order = crowd.served().await;
     let mistake = format!("the waiters got the lock in another order than they arrived in: {order:?}");
-    // A waiter whose entry has expired joins again with a new id (rule R2). Nothing excuses a wrong order among the others.
+    // A waiter whose entry has expired joins again with a new id (rule R2). Nothing excuses a wrong order among the
+    // others.
     let has_first_id = |number: &&usize| arrivals[**number].0 == arrivals[**number].1.holder();
     assert!(order.iter().filter(has_first_id).is_sorted(), "{mistake}");
     check_until(end, order.is_sorted(), &mistake);
@@ -263,7 +265,8 @@ async fn brief_failures_do_not_end_a_long_wait(context: CaseContext) {
     release(&lease).await;
     let limit = RECOVERY + context.hand_over_limit();
     let (next, ended) = joined(in_time(limit, "the waiter gets the lock after brief failures", waiting).await);
-    // A waiter that gives up a whole `outage` after the last failure has kept the rule, but its recovery has taken too long.
+    // A waiter that gives up a whole `outage` after the last failure has kept the rule, but its recovery has taken too
+    // long.
     let was_slow = cuts.iter().all(|cut| ended < *cut || ended.since(*cut) >= RECOVERY);
     assert!(next.is_ok() || was_slow, "a connection broke only briefly, but it ended a wait: {next:?}");
     release_guard(next.must("a wait whose connection broke only briefly")).await;
@@ -290,7 +293,8 @@ async fn wait_continues_after_an_outage(context: CaseContext) {
     release_guard(next).await;
     if let Some(behind) = behind {
         let second = behind.granted("the second waiter gets the lock").await;
-        // Nobody renews the second waiter's lease, so the first one gets the lock in the end even if it has lost its place.
+        // Nobody renews the second waiter's lease, so the first one gets the lock in the end even if it has lost its
+        // place.
         if token >= second.lease.token() {
             assert!(second.at >= end, "a waiter lost its place in the queue during an outage");
             late("a waiter has not recovered from an outage before its queue entry expired".to_owned());

@@ -182,7 +182,8 @@ impl Forwarder {
             } else {
                 self.wait_if_stalled().await;
                 if let Some(rule) = &held {
-                    // Keep the connection open, because a server may drop the request of a client that has disconnected.
+                    // Keep the connection open, because a server may drop the request of a client that has
+                    // disconnected.
                     rule.answered().await;
                 }
                 self.link.end_passes(Direction::Up).await;
@@ -340,7 +341,8 @@ impl ConnectionState {
         })
     }
 
-    /// Whether the proxy has held back this request. The server must carry out a held-back request even if the client cancels it.
+    /// Whether the proxy has held back this request. The server must carry out a held-back request even if the client
+    /// cancels it.
     fn is_held(&self, id: u64) -> bool {
         let awaited = self.awaited.get(&id).into_iter().flatten();
         awaited.into_iter().any(|awaited| matches!(awaited, Awaited::By(rule) if rule.action() == Action::Hold))

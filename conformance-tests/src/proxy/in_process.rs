@@ -10,13 +10,13 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 impl Proxy {
-    /// Makes a call, and injects the proxy's faults into it. The proxy's rules are matched against the bytes in `request`. If no
-    /// reply arrives in time, the call fails with [`Unavailable`](ErrorKind::Unavailable).
+    /// Makes a call, and injects the proxy's faults into it. The proxy's rules are matched against the bytes in
+    /// `request`. If no reply arrives in time, the call fails with [`Unavailable`](ErrorKind::Unavailable).
     ///
     /// The future that `call` returns must do nothing until it is polled, because the proxy may start it late.
     ///
-    /// The proxy never drops, holds back or repeats an empty `request`. Use an empty request to wait for a notification. The call then
-    /// still fails if the proxy cuts its connections.
+    /// The proxy never drops, holds back or repeats an empty `request`. Use an empty request to wait for a
+    /// notification. The call then still fails if the proxy cuts its connections.
     ///
     /// # Cancel safety
     /// This method is as cancel-safe as `call`.

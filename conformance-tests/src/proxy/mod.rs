@@ -29,11 +29,11 @@ use tokio::net::{TcpListener, TcpSocket};
 use tokio::task::{AbortHandle, JoinSet};
 use wire::Meter;
 
-/// A proxy between clients and their server that can lose, delay, hold back and repeat requests and replies. All connections
-/// close when the last clone of the proxy is dropped.
+/// A proxy between clients and their server that can lose, delay, hold back and repeat requests and replies. All
+/// connections close when the last clone of the proxy is dropped.
 ///
-/// [`Proxy::any_protocol`] and [`Proxy::tcp`] forward connections to a server. [`Proxy::in_process`] is for stores without TCP. A wrapper
-/// around such a store makes each call through [`Proxy::carry`].
+/// [`Proxy::any_protocol`] and [`Proxy::tcp`] forward connections to a server. [`Proxy::in_process`] is for stores
+/// without TCP. A wrapper around such a store makes each call through [`Proxy::carry`].
 #[derive(Clone)]
 pub struct Proxy {
     link: Arc<Link>,
@@ -57,8 +57,9 @@ impl Drop for Tcp {
 }
 
 impl Proxy {
-    /// Starts a proxy for the server at `upstream` (`host:port`), whatever its protocol is. The proxy takes the bytes that a client sends
-    /// at once for a request, and the next bytes from the server for its reply. It does not support [`Action::Twice`].
+    /// Starts a proxy for the server at `upstream` (`host:port`), whatever its protocol is. The proxy takes the bytes
+    /// that a client sends at once for a request, and the next bytes from the server for its reply. It does not
+    /// support [`Action::Twice`].
     ///
     /// # Errors
     /// Fails if no port is free.
@@ -69,8 +70,8 @@ impl Proxy {
         Self::listen(None, Link::to(upstream.into())).await
     }
 
-    /// Like [`Proxy::any_protocol`], for a protocol that the proxy can parse. A fault then hits the right reply, even if a connection
-    /// carries several requests at a time.
+    /// Like [`Proxy::any_protocol`], for a protocol that the proxy can parse. A fault then hits the right reply, even
+    /// if a connection carries several requests at a time.
     ///
     /// # Errors
     /// Fails if no port is free.
@@ -116,7 +117,8 @@ impl Proxy {
     pub fn on(&self, requests: Requests, nth: usize, action: Action) -> Rule {
         if self.misses_keys && requests.needs_text() {
             stop(
-                "no request shows its key to the proxy; let Harness::proxied_client send keys as text or hex digits, without TLS",
+                "no request shows its key to the proxy; let Harness::proxied_client send keys as text or hex digits, \
+                 without TLS",
             );
         }
         self.link.add(Rule::new(requests, nth, action))
@@ -135,7 +137,8 @@ impl Proxy {
         }
     }
 
-    /// Resets all connections. Until [`Proxy::heal`] is called, it answers new ones with an error that no backend lists.
+    /// Resets all connections. Until [`Proxy::heal`] is called, it answers new ones with an error that no backend
+    /// lists.
     pub(crate) async fn fail_as_a_gateway(&self) {
         self.cut().await;
         self.link.change(|state| {
@@ -160,7 +163,8 @@ impl Proxy {
         self.link.change(|state| state.of(way).delay = by);
     }
 
-    /// Until [`Proxy::heal`] is called, faults close their connections normally, as a gateway or a server that shuts down does.
+    /// Until [`Proxy::heal`] is called, faults close their connections normally, as a gateway or a server that shuts
+    /// down does.
     pub(crate) fn close_normally(&self) {
         self.link.change(|state| state.closes_normally = true);
     }

@@ -10,8 +10,8 @@ use tokio::sync::watch;
 pub enum Action {
     /// The request and its reply are forwarded normally.
     Pass,
-    /// The call fails as if the server had refused the connection. A TCP proxy has already accepted the connection, so it treats this
-    /// action as [`Action::LoseRequest`].
+    /// The call fails as if the server had refused the connection. A TCP proxy has already accepted the connection, so
+    /// it treats this action as [`Action::LoseRequest`].
     Refuse,
     /// The request is lost, and the connection is reset.
     LoseRequest,
@@ -23,8 +23,8 @@ pub enum Action {
     CutReply,
     /// The server carries out the request, but the client receives nothing more on this connection, which stays open.
     Stall,
-    /// The proxy holds back the request and all later data on this connection until [`Rule::resume`] is called. The server
-    /// carries out the requests even if the client has disconnected.
+    /// The proxy holds back the request and all later data on this connection until [`Rule::resume`] is called. The
+    /// server carries out the requests even if the client has disconnected.
     Hold,
     /// The server carries out the request twice, and the second reply is lost. This requires
     /// [`Framing::can_repeat`](super::Framing::can_repeat).
@@ -48,8 +48,8 @@ impl Requests {
 
     /// Selects the requests that contain this string, such as a key or a holder's id.
     ///
-    /// The string also matches if everything but its letters and digits is percent-encoded, as in the URLs of Google Cloud Storage,
-    /// or if all its bytes are written as lower-case hex digits.
+    /// The string also matches if everything but its letters and digits is percent-encoded, as in the URLs of Google
+    /// Cloud Storage, or if all its bytes are written as lower-case hex digits.
     pub fn with(text: &str) -> Self {
         let encode = |byte: u8| match byte {
             _ if byte.is_ascii_alphanumeric() => char::from(byte).to_string(),
@@ -115,7 +115,8 @@ impl Rule {
         self.0.action
     }
 
-    /// Counts the request if it matches the rule's filter. Returns whether the rule injects its fault into this request.
+    /// Counts the request if it matches the rule's filter. Returns whether the rule injects its fault into this
+    /// request.
     pub(super) fn applies_to(&self, request: &[u8]) -> bool {
         if !(self.0.requests.matches)(request) {
             return false;

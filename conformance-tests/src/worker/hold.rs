@@ -50,8 +50,9 @@ impl HoldingProcess {
         kill_process(Pid::from_child(&self.process), signal).expect("the process runs");
     }
 
-    /// Stops the process, but not in the middle of a write to a locked file: that would be an outage of a store in that file, for all
-    /// clients. File locks that the process keeps all the time, for example to show that it is alive, don't count.
+    /// Stops the process, but not in the middle of a write to a locked file: that would be an outage of a store in that
+    /// file, for all clients. File locks that the process keeps all the time, for example to show that it is alive,
+    /// don't count.
     pub(crate) fn pause(&self) -> Moment {
         const TRIES: usize = 20;
         const STEP: Duration = Duration::from_millis(7);
@@ -129,8 +130,8 @@ pub(super) async fn hold(harness: &Arc<dyn Harness>, key: &str, ttl: u32) -> dlo
     let mut turn = clock.now();
     print(&format!("held {}", unix_time().as_secs()));
     let is_valid = loop {
-        // Read the clock before calling `is_valid`. Otherwise, if the process is paused between the two calls, a stale result would
-        // look recent.
+        // Read the clock before calling `is_valid`. Otherwise, if the process is paused between the two calls, a stale
+        // result would look recent.
         let now = clock.now();
         let is_valid = guard.is_valid();
         if now.since(last) > ttl {

@@ -23,7 +23,8 @@ pub(crate) struct Server {
     records: Arc<dyn LockBackend>,
     sessions: Mutex<HashMap<u64, Entries>>,
     last_id: AtomicU64,
-    /// The last revision, and the revision of each lock's holder. With [`Flaw::RevisionsSortedAsText`], they decide who holds a lock.
+    /// The last revision, and the revision of each lock's holder. With [`Flaw::RevisionsSortedAsText`], they decide
+    /// who holds a lock.
     revisions: Mutex<(u64, HashMap<LockKey, u64>)>,
     /// The entries that a clean-up has deleted. The server's thread removes them from the records.
     deleted: Mutex<Vec<(LockKey, HolderId)>>,
@@ -229,7 +230,8 @@ impl SessionBackend {
         self.link.client
     }
 
-    /// Returns the client's session with this TTL. Opens a new session if none exists or the current one is about to expire.
+    /// Returns the client's session with this TTL. Opens a new session if none exists or the current one is about to
+    /// expire.
     async fn session(&self, ttl: Ttl) -> Result<Arc<Session>> {
         let mut sessions = self.sessions.lock().await;
         let clock = Clock::system();

@@ -104,9 +104,8 @@ fn record_store_without_purging_store_is_told_that_purge_was_not_checked() {
     for faults in [&[][..], &[Fault::RecordStore, Fault::Purge, Fault::Garbage]] {
         assert_eq!(
             reasons(Backend::Records(faults), "purge::"),
-            [
-                "not checked: Purge::scan_unused and Purge::delete; if your store has them, implement Harness::purging_store"
-            ]
+            ["not checked: Purge::scan_unused and Purge::delete; if your store has them, implement \
+              Harness::purging_store"]
         );
     }
 }

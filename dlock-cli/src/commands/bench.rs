@@ -104,8 +104,8 @@ fn clients_workload() -> String {
     format!("{CLIENTS} clients × 1 key")
 }
 
-/// Scripts may know the field `subject` as `contender`, and the workload of one task as "lone pair". A row has only one name, so that
-/// workload's row is repeated at the end, and `same_as` marks the copy.
+/// Scripts may know the field `subject` as `contender`, and the workload of one task as "lone pair". A row has only one
+/// name, so that workload's row is repeated at the end, and `same_as` marks the copy.
 fn as_json(report: &Report) -> serde_json::Result<String> {
     let mut json = serde_json::to_value(report)?;
     if let Some(rows) = json["rows"].as_array_mut() {
@@ -124,7 +124,8 @@ fn shown(report: &Report) -> String {
         .iter()
         .partition(|row| row.contended && row.workload != clients_workload() && row.workload != LONG_HOLDS);
     format!(
-        "Through the store (a pair is an acquisition and its release; a hand-over gives the lock to a waiting client):\n{}\nBetween the tasks of one client, mostly without the store:\n{}",
+        "Through the store (a pair is an acquisition and its release; a hand-over gives the lock to a waiting \
+         client):\n{}\nBetween the tasks of one client, mostly without the store:\n{}",
         shown_rows(&in_store),
         shown_rows(&in_memory)
     )

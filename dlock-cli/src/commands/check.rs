@@ -11,7 +11,8 @@ use dlocks::{LockBackend, Registry, Result as StoreResult, StoreUrl};
 use std::process::ExitCode;
 use std::sync::Arc;
 
-/// Connects the conformance suite to a live store. The suite injects no faults, because other clients may use the store.
+/// Connects the conformance suite to a live store. The suite injects no faults, because other clients may use the
+/// store.
 #[derive(Debug)]
 struct LiveStoreHarness {
     registry: Registry,

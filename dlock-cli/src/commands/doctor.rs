@@ -94,8 +94,8 @@ pub(super) async fn examine(store: &StoreArgs, url: &StoreUrl) -> Examination {
             && stored.iter().all(|switch| switch.new != own)
         {
             let message = format!(
-                "locks have moved from or to this store with token_offset={offset}, which this URL lacks, so resources may refuse its \
-                 tokens; if your program took part, use the URL of the move's last step"
+                "locks have moved from or to this store with token_offset={offset}, which this URL lacks, so \
+                 resources may refuse its tokens; if your program took part, use the URL of the move's last step"
             );
             examination.diagnosis.warn("move", message);
         }
@@ -119,7 +119,8 @@ pub(super) async fn examine(store: &StoreArgs, url: &StoreUrl) -> Examination {
     examination
 }
 
-/// Connects to each host of a cluster alone, because a client leaves a sick host in silence. Returns each host, and whether it works.
+/// Connects to each host of a cluster alone, because a client leaves a sick host in silence. Returns each host, and
+/// whether it works.
 async fn try_each_host(store: &StoreArgs, url: &StoreUrl) -> Vec<(String, bool)> {
     let try_host = async |url: StoreUrl| {
         let host = url.hosts()[0].to_string();

@@ -59,7 +59,8 @@ pub(super) async fn has_living_replica(locks: &Locks, job: &JobHistory) -> bool 
     locks.inspect(&format!("{prefix}{REPLICAS}")).await.is_ok_and(|info| info.is_held())
 }
 
-/// Each job has one line. If one is too wide for the screen, the keys get lines of their own. The job with the key `chosen` shows more.
+/// Each job has one line. If one is too wide for the screen, the keys get lines of their own. The job with the key
+/// `chosen` shows more.
 fn as_text(jobs: &[JobHistory], chosen: &str, has_replica: bool) -> String {
     let width = screen_width().unwrap_or(usize::MAX);
     let one_line = |job: &JobHistory| format!("{}: {}", job.key, summary(job).join(", "));

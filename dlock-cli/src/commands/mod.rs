@@ -28,11 +28,12 @@ use dlocks::Clock;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
-/// How long a command with a ticket tries to reach the store. If it gave up at once, the lock would block others for its whole time.
+/// How long a command with a ticket tries to reach the store. If it gave up at once, the lock would block others for
+/// its whole time.
 const TICKET_WAIT: Duration = Duration::from_secs(30);
 
-/// Runs a subcommand, and closes its clients. If the store is down or not set up, the error message contains the store's URL, without the
-/// password.
+/// Runs a subcommand, and closes its clients. If the store is down or not set up, the error message contains the
+/// store's URL, without the password.
 pub(crate) async fn run(mut cli: Cli) -> Result<ExitCode, Failure> {
     let due = SystemTime::now();
     let limit = wait_limit(&cli.command);
@@ -94,8 +95,8 @@ fn print_warnings(command: &Command) {
     }
 }
 
-/// Whether a signal could leave a lock or a queue entry behind. A signal ends the other commands at once, even if they are blocked on
-/// their output, unless they handle signals themselves.
+/// Whether a signal could leave a lock or a queue entry behind. A signal ends the other commands at once, even if they
+/// are blocked on their output, unless they handle signals themselves.
 fn must_clean_up(command: &Command) -> bool {
     use Command::{Acquire, Bench, Doctor, Forget, Init, Release, Renew, Run};
     matches!(command, Command::Cron(args) if !args.check)

@@ -36,7 +36,8 @@ pub(crate) async fn move_store(store: &StoreArgs, args: MoveArgs) -> Result<Exit
     let [old, mut new] = read_urls(store, &args)?;
     let has_offset = new.url.param("token_offset").is_some();
     if args.switch && !has_offset {
-        let message = "--switch needs the new URL with the token_offset that the clients have; `dlock move OLD NEW` prints the steps";
+        let message = "--switch needs the new URL with the token_offset that the clients have; `dlock move OLD NEW` \
+                       prints the steps";
         return Err(Failure::new(USAGE, message));
     }
     let plan = StoreMove::prepare(&store.context.registry, &old.url, &new.url).await.map_err(about_the_stores)?;
@@ -48,8 +49,8 @@ pub(crate) async fn move_store(store: &StoreArgs, args: MoveArgs) -> Result<Exit
     let others = other_switches(store, &old.url, &plan).await?;
     if !others.is_empty() && !plan.is_switched().await? {
         let message = format!(
-            "the old store has already been switched with token_offset={}; if that was this move, put that number into the new URL, \
-             because clients with another number would get smaller tokens",
+            "the old store has already been switched with token_offset={}; if that was this move, put that number \
+             into the new URL, because clients with another number would get smaller tokens",
             others.join(" and token_offset=")
         );
         if args.switch && !args.force && !args.separate {
@@ -63,7 +64,8 @@ pub(crate) async fn move_store(store: &StoreArgs, args: MoveArgs) -> Result<Exit
     }
     if !has_offset {
         print_message(
-            "this token_offset is new, and each run chooses another; if clients already have a move: URL, pass that URL instead",
+            "this token_offset is new, and each run chooses another; if clients already have a move: URL, pass that \
+             URL instead",
         );
     }
     let done = match args.switch {
@@ -183,8 +185,8 @@ async fn switch(plan: &StoreMove, store: &StoreArgs, args: &MoveArgs, stores: [&
         locks.retain(|lock| lock.holders.iter().any(is_running));
         if !locks.is_empty() {
             let message = format!(
-                "the switch was not made, because these locks are held only in the old store; finish step 1, or if their clients never get \
-                 this token_offset, add --prefix or --force{}",
+                "the switch was not made, because these locks are held only in the old store; finish step 1, or if \
+                 their clients never get this token_offset, add --prefix or --force{}",
                 describe(&locks)
             );
             return Err(Failure::new(HELD_BY_OTHERS, message));
@@ -194,8 +196,8 @@ async fn switch(plan: &StoreMove, store: &StoreArgs, args: &MoveArgs, stores: [&
     let switch = plan.switch().await.map_err(about_the_stores)?;
     let locks = plan.only_in_old_store(&prefix).await?;
     let wait = format!(
-        "the switch is made, but don't begin step 3 yet, because these locks are held only in the old store; run this command again when \
-         they have ended, or with --prefix if they belong to another program{}",
+        "the switch is made, but don't begin step 3 yet, because these locks are held only in the old store; run this \
+         command again when they have ended, or with --prefix if they belong to another program{}",
         describe(&locks)
     );
     match (locks.is_empty(), &switch) {
@@ -206,8 +208,8 @@ async fn switch(plan: &StoreMove, store: &StoreArgs, args: &MoveArgs, stores: [&
                 print_message(&format!("only the locks under {prefix:?} were checked"));
             }
             text::print(&format!(
-                "The switch is made for all clients that have this token_offset. Check that yours do, and then roll out this URL:\n\n     \
-                 DLOCK_URL={url}\n"
+                "The switch is made for all clients that have this token_offset. Check that yours do, and then roll \
+                 out this URL:\n\n     DLOCK_URL={url}\n"
             ))?;
         }
         (false, Switch::Held(_)) => print_message(&wait),
@@ -222,7 +224,8 @@ async fn warn_about_waiters(plan: &StoreMove, prefix: &str) -> Result<(), Failur
     locks.retain(|lock| lock.waiters.as_ref().is_some_and(|waiters| !waiters.is_empty()));
     if let Some(first) = locks.first() {
         print_message(&format!(
-            "warning: clients wait for locks such as {:?}, and this command can't see their URL; before step 3, check that none has the old one",
+            "warning: clients wait for locks such as {:?}, and this command can't see their URL; before step 3, check \
+             that none has the old one",
             first.key.as_str()
         ));
     }
@@ -231,7 +234,8 @@ async fn warn_about_waiters(plan: &StoreMove, prefix: &str) -> Result<(), Failur
 
 async fn hold(guard: LockGuard) -> Result<(), Failure> {
     print_message(
-        "for clients of release 3, these stores keep the switch only while this command runs; stop it with Ctrl-C when no such client has the move URL",
+        "for clients of release 3, these stores keep the switch only while this command runs; stop it with Ctrl-C \
+         when no such client has the move URL",
     );
     tokio::select! {
         cause = guard.lost() => {

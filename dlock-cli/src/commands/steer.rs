@@ -49,8 +49,8 @@ pub(crate) async fn retry(store: &StoreArgs, key: &str) -> Result<ExitCode, Fail
     if !with_suggestion(job.retry().await, &locks, key).await? {
         let advice = match status.state {
             JobState::Retired => {
-                "is retired, so no replica would run it; if its line has changed, retry the new key that `dlock jobs` shows, or else \
-                 run the command by hand"
+                "is retired, so no replica would run it; if its line has changed, retry the new key that `dlock jobs` \
+                 shows, or else run the command by hand"
             }
             _ if open_failure(&history).is_some() => {
                 "has overlap, which starts each time only once; run the line's command by hand"
@@ -108,7 +108,8 @@ fn end_of(args: &PauseArgs) -> Result<Option<SystemTime>, Failure> {
         (Some(time), _) => (now.checked_add(time), "--for must be longer than 0s, and end before the year 10000"),
         (None, Some(until)) => (
             parse_time(until),
-            "--until needs a time in the future, such as '2030-01-31 08:00' on this machine's clock, or 2030-01-31T08:00:00+01:00",
+            "--until needs a time in the future, such as '2030-01-31 08:00' on this machine's clock, or \
+             2030-01-31T08:00:00+01:00",
         ),
         (None, None) => return Ok(None),
     };

@@ -44,7 +44,8 @@ fn without_ticket(error: dlocks::Error, key: &str, time: Duration) -> Failure {
         let time = text::duration(time);
         let key = text::quoted(key);
         message += &format!(
-            "; the lock may stay held for {time}: if `dlock show {key}` names this ticket, free it with `dlock break {key}`"
+            "; the lock may stay held for {time}: if `dlock show {key}` names this ticket, free it with `dlock break \
+             {key}`"
         );
     }
     Failure::new(code, message)
@@ -60,7 +61,8 @@ async fn take(store: &StoreArgs, locks: &Locks, args: &AcquireArgs) -> Result<Lo
     wanted.take_own().await?;
     if wanted.parts.is_empty() {
         let message = format!(
-            "could not get {name}: held by the job that this command is a part of; get the ticket first, and use `dlock run TICKET`"
+            "could not get {name}: held by the job that this command is a part of; get the ticket first, and use \
+             `dlock run TICKET`"
         );
         return Err(Failure::new(HELD_BY_OTHERS, message));
     }
@@ -98,7 +100,8 @@ pub(crate) async fn release(store: &StoreArgs, ticket: &str, wait: Option<Durati
     release.await.map(|()| ExitCode::SUCCESS)
 }
 
-/// If a repeated attempt finds no ticket, an earlier one has probably used it up, and the client frees that lock (rules R4 and P4).
+/// If a repeated attempt finds no ticket, an earlier one has probably used it up, and the client frees that lock (rules
+/// R4 and P4).
 async fn give_up(store: &StoreArgs, locks: &Locks, ticket: &Ticket, wait: Option<Duration>) -> Result<(), Failure> {
     let may_be_adopted = AtomicBool::new(false);
     let release = || async {
@@ -113,7 +116,8 @@ async fn give_up(store: &StoreArgs, locks: &Locks, ticket: &Ticket, wait: Option
     store::retry(store, release).await.map_err(|failure| match failure.code {
         HELD_BY_OTHERS => Failure::new(
             HELD_BY_OTHERS,
-            "the ticket is still valid, because a step has not stopped within --wait; release it again, with a longer --wait or none",
+            "the ticket is still valid, because a step has not stopped within --wait; release it again, with a longer \
+             --wait or none",
         ),
         _ => failure,
     })

@@ -91,7 +91,8 @@ impl CronJob {
             return Ok(());
         };
         let text = format!(
-            "this job has the key {} like line {}, {difference}; give each its own name, with `# dlock: name=NAME` above it",
+            "this job has the key {} like line {}, {difference}; give each its own name, with `# dlock: name=NAME` \
+             above it",
             self.key, self.line
         );
         Err(Remark { line: later.line, text })

@@ -67,7 +67,8 @@ impl Heading {
                 }
                 None if ["name", "attempts", "late", "timeout"].contains(&word) => {
                     return Err(format!(
-                        "{word} needs a value; write it without spaces, as in name=report, attempts=3, late=10m or timeout=1h"
+                        "{word} needs a value; write it without spaces, as in name=report, attempts=3, late=10m or \
+                         timeout=1h"
                     ));
                 }
                 None if word == "everywhere" => std::mem::replace(&mut options.is_everywhere, true),

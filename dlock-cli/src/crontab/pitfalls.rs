@@ -29,8 +29,8 @@ pub(super) fn warn_of_background_in_session(command: &str, warnings: &mut Vec<St
         && let Some(program) = find_program(command, &["su", "runuser", "script"])
     {
         warnings.push(format!(
-            "the command of {program} ends in &, so its work may run without the lock; remove the &, or start a daemon \
-             with `setsid -f`"
+            "the command of {program} ends in &, so its work may run without the lock; remove the &, or start a \
+             daemon with `setsid -f`"
         ));
     }
 }
@@ -39,8 +39,8 @@ pub(super) fn warn_of_background_in_session(command: &str, warnings: &mut Vec<St
 pub(super) fn warn_of_file_lock(command: &str, warnings: &mut Vec<String>) {
     if let Some(program) = find_program(command, &FILE_LOCKERS) {
         warnings.push(format!(
-            "{program} excludes only this machine's processes, but each run may land on another replica; to take turns \
-             with other lines, write `dlock run KEY -c 'COMMAND'` instead, and otherwise remove {program}"
+            "{program} excludes only this machine's processes, but each run may land on another replica; to take \
+             turns with other lines, write `dlock run KEY -c 'COMMAND'` instead, and otherwise remove {program}"
         ));
     }
 }
@@ -50,8 +50,9 @@ pub(super) fn warn_of_changing_key(command: &str, warnings: &mut Vec<String>) {
     // The URL of a health check has an id that stays.
     if all_words(command).filter(|word| !word.contains("://")).any(has_release_stamp) {
         warnings.push(
-            "the command seems to have the path of one release, so the next deployment changes the job's key, which loses its pause \
-             and its history; use a stable path such as /app/current, or put `# dlock: name=NAME` above the line"
+            "the command seems to have the path of one release, so the next deployment changes the job's key, which \
+             loses its pause and its history; use a stable path such as /app/current, or put `# dlock: name=NAME` \
+             above the line"
                 .to_owned(),
         );
     }
@@ -89,8 +90,8 @@ pub(super) fn warn_of_final_filter(command: &str, warnings: &mut Vec<String>) {
     let is_grep = matches!(program(last), Some("grep" | "egrep" | "fgrep"));
     if is_grep && !last.contains("&&") && shell_words(last).into_iter().any(inverts) {
         warnings.push(
-            "the command ends in `grep -v`, so a run counts as failed if grep prints nothing, and as succeeded if it prints an error; \
-             remove the filter"
+            "the command ends in `grep -v`, so a run counts as failed if grep prints nothing, and as succeeded if it \
+             prints an error; remove the filter"
                 .to_owned(),
         );
     }

@@ -132,8 +132,8 @@ impl Reader<'_> {
         let (times, rest) = times::read(text, self.variables.zone(), warnings)?;
         if let Some(disabled) = above.disabled_job {
             return Err(format!(
-                "the options in line {} may belong to this job, or to the one in the comment in line {disabled}; move them \
-                 directly above this job, or put an empty line above it",
+                "the options in line {} may belong to this job, or to the one in the comment in line {disabled}; move \
+                 them directly above this job, or put an empty line above it",
                 above.line
             ));
         }

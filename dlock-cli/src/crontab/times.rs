@@ -23,8 +23,8 @@ const FIELDS: [(&str, u16, &str); 6] = [
 const DAY: usize = 3;
 const WEEKDAY: usize = 5;
 
-const NAMES: &str = "january february march april may june july august september october november december \
-                     sunday monday tuesday wednesday thursday friday saturday";
+const NAMES: &str = "january february march april may june july august september october november december sunday \
+                     monday tuesday wednesday thursday friday saturday";
 
 const FORM: &str = "write minute, hour, day, month, weekday and the command, as in `0 3 * * * ./report`";
 
@@ -63,7 +63,8 @@ fn nickname(word: &str) -> Result<Option<[&'static str; 6]>, String> {
         "@yearly" | "@annually" => ["0", "0", "0", "1", "1", "*"],
         _ => {
             return Err(format!(
-                "{} is no schedule; write @hourly, @daily, @weekly, @monthly, @yearly, @reboot, or five fields such as `*/5 * * * *`",
+                "{} is no schedule; write @hourly, @daily, @weekly, @monthly, @yearly, @reboot, or five fields such \
+                 as `*/5 * * * *`",
                 shown(word)
             ));
         }
@@ -89,11 +90,9 @@ fn split(line: &str) -> Result<([String; 6], &str), String> {
     match fields.len() {
         5 => fields.insert(0, "0".to_owned()),
         6 => {
-            return Err(
-                "six time fields are ambiguous, because programs read the first as seconds or the last as the year; \
-                        write five, or seven with the seconds first and * as the year"
-                    .to_owned(),
-            );
+            return Err("six time fields are ambiguous, because programs read the first as seconds or the last as \
+                        the year; write five, or seven with the seconds first and * as the year"
+                .to_owned());
         }
         7 if fields[6] == "*" => fields.truncate(6),
         7 => return Err("the seventh time field is the year, which dlock can't limit; write *".to_owned()),

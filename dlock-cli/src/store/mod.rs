@@ -26,8 +26,8 @@ pub(crate) async fn connect(store: &StoreArgs, label: Option<String>) -> Result<
     if given_url(store)?.is_none() {
         url::create_default_folder()?;
         print_message(&format!(
-            "no --url, --url-file or DLOCK_URL: this lock only excludes processes of this user on this machine ({url}); \
-             name the store to silence this notice"
+            "no --url, --url-file or DLOCK_URL: this lock only excludes processes of this user on this machine \
+             ({url}); name the store to silence this notice"
         ));
     }
     let mut config = config(url, store);
@@ -35,7 +35,8 @@ pub(crate) async fn connect(store: &StoreArgs, label: Option<String>) -> Result<
     connect_with(store, &config, messages::queue).await
 }
 
-/// Connects for a command that only looks, and so creates nothing. `note` gets the doubts about whether this is the right store.
+/// Connects for a command that only looks, and so creates nothing. `note` gets the doubts about whether this is the
+/// right store.
 pub(crate) async fn connect_to_look(store: &StoreArgs, note: fn(&str)) -> Result<Locks, Failure> {
     let url = existing_url(store, note)?;
     let locks = match connect_with(store, &config(url.read_only(), store), note).await {
@@ -99,7 +100,8 @@ pub(crate) fn existing_url(store: &StoreArgs, note: fn(&str)) -> Result<StoreUrl
     Ok(if is_missing { "memory:".parse()? } else { url })
 }
 
-/// Whether the store is a file that does not exist yet. A missing folder in the user's URL is a mistake, which connecting reports.
+/// Whether the store is a file that does not exist yet. A missing folder in the user's URL is a mistake, which
+/// connecting reports.
 pub(crate) fn lacks_its_file(store: &StoreArgs) -> Result<bool, Failure> {
     let url = url(store)?;
     let file = Path::new(url.path());
@@ -178,8 +180,8 @@ async fn finish_move_check(store: &StoreArgs) {
     }
 }
 
-/// Closes all clients. This removes their queue entries, ends their sessions, and frees a lock whose ticket nobody has seen. What fails
-/// here ends with its TTL.
+/// Closes all clients. This removes their queue entries, ends their sessions, and frees a lock whose ticket nobody has
+/// seen. What fails here ends with its TTL.
 pub(crate) async fn close(store: &StoreArgs) {
     let clients = std::mem::take(&mut *locked(&store.context.clients));
     finish_move_check(store).await;

@@ -64,8 +64,8 @@ pub(crate) fn has_url_option(store: &StoreArgs) -> bool {
     store.url.is_some() && store.url != std::env::var("DLOCK_URL").ok()
 }
 
-/// The first of `--url-file`, `--url`, `DLOCK_URL` and `DLOCK_URL_FILE` counts. Released versions ignore `DLOCK_URL_FILE`, so it must
-/// not override a setting that they obey.
+/// The first of `--url-file`, `--url`, `DLOCK_URL` and `DLOCK_URL_FILE` counts. Released versions ignore
+/// `DLOCK_URL_FILE`, so it must not override a setting that they obey.
 fn read_url(store: &StoreArgs) -> dlocks::Result<Option<StoreUrl>> {
     let registry = &store.context.registry;
     let is_option = has_url_option(store);

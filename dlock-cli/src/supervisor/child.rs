@@ -22,8 +22,8 @@ use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// The shortest and the longest pause between two checks whether the job has ended. The supervisor must poll, because nothing notifies
-/// it when a process leaves the session.
+/// The shortest and the longest pause between two checks whether the job has ended. The supervisor must poll, because
+/// nothing notifies it when a process leaves the session.
 const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(250));
 /// The shortest and the longest pause between two looks for the sessions of wrappers, while the command runs.
 const LOOK_INTERVALS: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(250));
@@ -58,7 +58,8 @@ struct Supervisor {
     terminated_at: Option<Moment>,
     /// The last termination signal that `dlock` has passed on.
     last_signal: Option<Signal>,
-    /// Reports that are not sent yet. The supervisor never prints, because a blocked standard error must not delay SIGKILL.
+    /// Reports that are not sent yet. The supervisor never prints, because a blocked standard error must not delay
+    /// SIGKILL.
     reports: Vec<Report>,
     /// The sessions that `dlock` knows.
     reported_sessions: Vec<Pid>,
@@ -94,15 +95,17 @@ impl Supervisor {
             Report::Terminated.write(&mut reports).await;
             return Ok(());
         }
-        // The launcher can only inherit the caller's process group, because that group may have no id in this PID namespace.
+        // The launcher can only inherit the caller's process group, because that group may have no id in this PID
+        // namespace.
         let callers_group = Process::own().map_or(0, |own| own.group);
         let launcher = Launcher::start(command, own_group)?;
         let job = Job::new(getpid(), own_group.then_some(launcher.pid), Vec::new());
         if own_group {
             setpgid(None, None)?;
         } else {
-            // A parent in another group of the same session would change whether the caller's group counts as orphaned. The kernel
-            // would then send SIGHUP to the caller when the command exits while `dlock` is suspended.
+            // A parent in another group of the same session would change whether the caller's group counts as orphaned.
+            // The kernel would then send SIGHUP to the caller when the command exits while `dlock` is
+            // suspended.
             setsid()?;
         }
         let mut supervisor = Self {
@@ -126,8 +129,8 @@ impl Supervisor {
             Report::Ended(status) if launcher.has_failed() => Report::NotExecuted(status),
             report => report,
         };
-        // Unlock the file explicitly. If the command has started a daemon, the daemon may still have the file open. The file
-        // would then stay locked after this process closes it.
+        // Unlock the file explicitly. If the command has started a daemon, the daemon may still have the file open. The
+        // file would then stay locked after this process closes it.
         let _ = handoff.lock_keeper.map(|file| file.unlock());
         for report in supervisor.reports.iter().chain([&report]) {
             report.write(&mut reports).await;
@@ -294,8 +297,8 @@ impl Supervisor {
         }
     }
 
-    /// Ends what the command has left running, once the linger time is over. The lock is healthy, so a member that is stopping
-    /// gracefully gets all the time that it needs.
+    /// Ends what the command has left running, once the linger time is over. The lock is healthy, so a member that is
+    /// stopping gracefully gets all the time that it needs.
     fn end_leftovers(&mut self, now: Moment) {
         let Some(exit) = self.exit.as_mut().filter(|exit| now >= exit.linger_end) else { return };
         let Settings { grace, linger, .. } = self.settings;
@@ -322,7 +325,10 @@ impl Supervisor {
                 format!("sent SIGTERM to what the command left running: {names}")
             } else {
                 let linger = text::duration(linger);
-                format!("sent SIGTERM to what still ran {linger} after the command had exited: {names}; --linger sets this time")
+                format!(
+                    "sent SIGTERM to what still ran {linger} after the command had exited: {names}; --linger sets \
+                     this time"
+                )
             });
         }
         let deaf: Vec<_> = others.into_iter().filter(|member| member.has_ignored_signal).collect();

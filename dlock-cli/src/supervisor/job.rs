@@ -13,8 +13,8 @@ use std::fmt;
 /// session, as daemons do, unless a [`Wrapper`] opens that session for its command. [`Sessions`] says how long such a
 /// session stays.
 ///
-/// On Linux, the root adopts every orphan of the job, so all members are its descendants. Without `/proc`, the job is only the
-/// command's process group.
+/// On Linux, the root adopts every orphan of the job, so all members are its descendants. Without `/proc`, the job is
+/// only the command's process group.
 #[derive(Debug)]
 pub(super) struct Job {
     root: Pid,
@@ -92,8 +92,9 @@ impl Job {
 
     /// Lists the members, parents first, and remembers the sessions of the wrappers among them.
     ///
-    /// A zombie counts as a member until it is reaped. So the list is never empty while a member is alive, even if processes fork and
-    /// exit during the call: the oldest member stays a child of the root until the root reaps it.
+    /// A zombie counts as a member until it is reaped. So the list is never empty while a member is alive, even if
+    /// processes fork and exit during the call: the oldest member stays a child of the root until the root reaps
+    /// it.
     pub(super) fn members(&mut self) -> Vec<Member> {
         if self.session.is_none() {
             let group = self.own_group.filter(|group| test_kill_process_group(*group) != Err(Errno::SRCH));
@@ -213,7 +214,8 @@ impl Job {
         }
     }
 
-    /// Sends SIGTERM to each of these members that has not received it yet. Some programs skip their clean-up after a second signal.
+    /// Sends SIGTERM to each of these members that has not received it yet. Some programs skip their clean-up after a
+    /// second signal.
     pub(super) fn terminate(&mut self, members: &[Member]) {
         for member in members.iter().filter(|member| !member.is_relay) {
             if self.signalled.get(&member.target.id()).is_none_or(|(signal, _)| *signal != Signal::TERM) {
@@ -239,8 +241,8 @@ impl Job {
         }
     }
 
-    /// Handles a signal that was sent to the caller's process group, whose id is `callers_group`. A command in that group has received
-    /// it already. A command in its own group gets it now.
+    /// Handles a signal that was sent to the caller's process group, whose id is `callers_group`. A command in that
+    /// group has received it already. A command in its own group gets it now.
     pub(super) fn mirror(&mut self, signal: Signal, callers_group: i32) {
         if is_terminating(signal) {
             // This comes before the look, because the signal may have ended a wrapper already.
@@ -250,8 +252,8 @@ impl Job {
         self.signal_own_group(&members, signal);
         let group = self.own_group.map_or(callers_group, Pid::as_raw_pid);
         for process in members.iter().filter_map(Member::process).filter(|process| process.group == group) {
-            // A shell makes its background jobs ignore both SIGINT and SIGQUIT. A process that ignores only one has probably begun
-            // to do so in its signal handler.
+            // A shell makes its background jobs ignore both SIGINT and SIGQUIT. A process that ignores only one has
+            // probably begun to do so in its signal handler.
             let is_ignored = match signal {
                 Signal::INT | Signal::QUIT => process.ignores(Signal::INT) && process.ignores(Signal::QUIT),
                 _ => process.ignores(signal),

@@ -1,7 +1,8 @@
 //! The launcher: a process that waits for the supervisor's permission, and then replaces itself with the command.
 //!
-//! `dlock` learns the command's process id and group before the command runs. So it can always kill the command, no matter when the
-//! supervisor is killed. Like `env` and `timeout`, the launcher runs a script without a `#!` line through `/bin/sh`.
+//! `dlock` learns the command's process id and group before the command runs. So it can always kill the command, no
+//! matter when the supervisor is killed. Like `env` and `timeout`, the launcher runs a script without a `#!` line
+//! through `/bin/sh`.
 
 use super::handoff::Handoff;
 use super::{internal_subcommand, start_error};
@@ -16,8 +17,8 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 
-/// The lowest number to use for the file descriptor that the command inherits. Shell scripts use lower file descriptors for
-/// their own files.
+/// The lowest number to use for the file descriptor that the command inherits. Shell scripts use lower file descriptors
+/// for their own files.
 const INHERITED_DESCRIPTOR: RawFd = 100;
 
 /// The launcher sends this byte to the supervisor if it can't execute the command.

@@ -18,8 +18,8 @@ impl Leases {
         self.held.iter().map(Held::valid_until).fold(self.limit, Moment::min)
     }
 
-    /// Returns the deadline with which a command starts. If a lease is about to expire, waits for its renewal, so that the supervisor
-    /// does not terminate the command at once. Cancel-safe.
+    /// Returns the deadline with which a command starts. If a lease is about to expire, waits for its renewal, so that
+    /// the supervisor does not terminate the command at once. Cancel-safe.
     pub(crate) async fn first_deadline(&self, settings: Settings) -> Result<Moment, LostCause> {
         let mut valid_until = self.valid_until();
         while valid_until.since(self.clock.now()) < settings.time_to_start() {

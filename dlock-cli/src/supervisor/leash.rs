@@ -55,7 +55,8 @@ impl Leash {
         Self { command, leases, settings, valid_until, timeout_at: Moment::MAX, stopped: None, killed_at: None }
     }
 
-    /// After this time, the job gets SIGTERM, and SIGKILL after the grace period. It keeps its locks until it has ended.
+    /// After this time, the job gets SIGTERM, and SIGKILL after the grace period. It keeps its locks until it has
+    /// ended.
     pub(crate) fn set_timeout(&mut self, timeout: Duration) {
         self.timeout_at = self.leases.clock.now() + timeout;
     }

@@ -4,7 +4,8 @@ use rustix::process::{Pid, Signal};
 use std::time::Duration;
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, Lines};
 
-/// The length of an instruction: one byte for its kind, and a number. An instruction is so short that it never arrives in parts.
+/// The length of an instruction: one byte for its kind, and a number. An instruction is so short that it never arrives
+/// in parts.
 pub(super) const LENGTH: usize = 9;
 
 /// A message from `dlock` to the supervisor.

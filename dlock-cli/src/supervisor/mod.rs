@@ -1,5 +1,5 @@
-//! The supervisor: a second process that starts the command. It terminates the command if the lock is lost, or if `dlock` itself is
-//! killed or suspended and therefore no longer renews the lock.
+//! The supervisor: a second process that starts the command. It terminates the command if the lock is lost, or if
+//! `dlock` itself is killed or suspended and therefore no longer renews the lock.
 //!
 //! ```text
 //! dlock run ─┬─ supervisor ── launcher, which becomes the command ── whatever the command starts
@@ -9,12 +9,13 @@
 //! The *job* is the command and all its descendants, except daemons ([`job`]). The supervisor exits when the job has
 //! ended.
 //!
-//! The supervisor's standard input is a socket. `dlock` uses this socket to send instructions and to pass on the command's standard
-//! input. With a local store, `dlock` also passes a file descriptor. The lock stays held as long as any process has that descriptor
-//! open. The command inherits the descriptor, so it keeps the lock even if `dlock` and the supervisor are killed.
+//! The supervisor's standard input is a socket. `dlock` uses this socket to send instructions and to pass on the
+//! command's standard input. With a local store, `dlock` also passes a file descriptor. The lock stays held as long as
+//! any process has that descriptor open. The command inherits the descriptor, so it keeps the lock even if `dlock` and
+//! the supervisor are killed.
 //!
-//! [`terminal`] decides which process group the command runs in. The supervisor always has its own group, so that it survives a signal
-//! to the caller's group. The [`witness`] tells such a signal from a signal to `dlock` alone.
+//! [`terminal`] decides which process group the command runs in. The supervisor always has its own group, so that it
+//! survives a signal to the caller's group. The [`witness`] tells such a signal from a signal to `dlock` alone.
 
 mod child;
 mod handoff;
@@ -49,7 +50,8 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 use std::time::Duration;
 
-/// The subcommands with which `dlock` starts itself. They are not part of [`crate::cli::Cli`], so no help or completion shows them.
+/// The subcommands with which `dlock` starts itself. They are not part of [`crate::cli::Cli`], so no help or completion
+/// shows them.
 #[derive(Debug, Parser)]
 enum Internal {
     #[command(name = "__supervisor")]
@@ -99,7 +101,8 @@ pub(crate) struct Settings {
 
 /// The default for `--grace`, unless the hold is short.
 const DEFAULT_GRACE: Duration = Duration::from_secs(5);
-/// How long before the lease's deadline the job gets SIGKILL, unless the hold is short. Timers fire late, and a process takes time to die.
+/// How long before the lease's deadline the job gets SIGKILL, unless the hold is short. Timers fire late, and a process
+/// takes time to die.
 const KILL_MARGIN: Duration = Duration::from_millis(100);
 
 impl Settings {

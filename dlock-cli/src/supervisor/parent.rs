@@ -87,7 +87,8 @@ pub(super) enum Event {
 }
 
 impl SupervisedCommand {
-    /// Starts a supervisor, which ends the job by `deadline`. A variable whose value is `None` is removed from the environment.
+    /// Starts a supervisor, which ends the job by `deadline`. A variable whose value is `None` is removed from the
+    /// environment.
     pub(crate) fn start(
         command: &[OsString],
         environment: &[(&str, Option<String>)],
@@ -101,8 +102,8 @@ impl SupervisedCommand {
         Self::spawn(command, environment, Output::inherited(), handoff, settings, false)
     }
 
-    /// Like [`Self::start`], for one of several commands. It has no input, and neither the terminal nor a signal to the caller's
-    /// process group reaches it.
+    /// Like [`Self::start`], for one of several commands. It has no input, and neither the terminal nor a signal to the
+    /// caller's process group reaches it.
     pub(crate) fn start_unattended(
         command: &[OsString],
         environment: &[(&str, Option<OsString>)],
@@ -207,8 +208,8 @@ impl SupervisedCommand {
         self.instruct(Instruction::Deadline(at.as_nanos())).await;
     }
 
-    /// Passes on a signal that `dlock` has received `count` times. Returns whether the signal was sent to the whole process group. Such
-    /// a signal counts once, because `timeout` signals first its child and then the group.
+    /// Passes on a signal that `dlock` has received `count` times. Returns whether the signal was sent to the whole
+    /// process group. Such a signal counts once, because `timeout` signals first its child and then the group.
     pub(crate) async fn signal(&mut self, number: i32, count: usize) -> bool {
         let Some(signal) = Signal::from_named_raw(number) else { return false };
         if self.witness.as_mut().is_some_and(|witness| witness.take(number)) {
@@ -244,16 +245,18 @@ impl SupervisedCommand {
     }
 
     async fn instruct(&mut self, instruction: Instruction) {
-        // Ignore errors, because `next_event` notices if the supervisor has exited. The timeout keeps `dlock` from hanging if the
-        // supervisor is suspended.
+        // Ignore errors, because `next_event` notices if the supervisor has exited. The timeout keeps `dlock` from
+        // hanging if the supervisor is suspended.
         let _ =
             tokio::time::timeout(Duration::from_millis(100), self.instructions.write_all(&instruction.encode())).await;
     }
 
-    /// Waits for the next event, and prints the supervisor's messages. If the supervisor was killed, this method kills the job.
+    /// Waits for the next event, and prints the supervisor's messages. If the supervisor was killed, this method kills
+    /// the job.
     ///
     /// # Cancel safety
-    /// Cancel-safe. Once the supervisor's final report has been read, it is kept for the next call even if this future is dropped.
+    /// Cancel-safe. Once the supervisor's final report has been read, it is kept for the next call even if this future
+    /// is dropped.
     pub(super) async fn next_event(&mut self) -> io::Result<Event> {
         while self.last_report.is_none() {
             match Report::read(&mut self.reports).await {
@@ -287,7 +290,8 @@ impl SupervisedCommand {
             (Some(Report::Ended(status)), ..) => Ok(Event::Ended(*status)),
             (Some(Report::NotExecuted(status)), ..) => Ok(Event::NotExecuted(*status)),
             (Some(_), ..) => Ok(Event::Terminated),
-            // A signal to the caller's group, such as Ctrl-C, has hit the supervisor before it had installed its handlers.
+            // A signal to the caller's group, such as Ctrl-C, has hit the supervisor before it had installed its
+            // handlers.
             (None, None, Some(signal)) if signal != Signal::KILL.as_raw() => {
                 Ok(Event::NotExecuted(exit::of_signal(signal)))
             }

@@ -18,8 +18,8 @@ pub(super) fn adopt_orphans() -> io::Result<()> {
 
 /// Reaps in the background the orphans that `dlock` adopts, for example as the first process of a container.
 ///
-/// A store's driver may run a program that prints credentials, and needs its exit status. So a zombie is reaped only if no other code
-/// has claimed it in time.
+/// A store's driver may run a program that prints credentials, and needs its exit status. So a zombie is reaped only if
+/// no other code has claimed it in time.
 pub(crate) fn reap_orphans() -> io::Result<()> {
     let mut exits = signal(SignalKind::child())?;
     tokio::spawn(async move {

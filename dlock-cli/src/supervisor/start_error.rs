@@ -5,7 +5,8 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-/// Returns a message that names the cause and the remedy. The system reports "not found" for several different mistakes.
+/// Returns a message that names the cause and the remedy. The system reports "not found" for several different
+/// mistakes.
 pub(super) fn explain(program: &OsStr, error: &io::Error) -> String {
     let name = program.to_string_lossy();
     let file = find(program);
@@ -21,7 +22,8 @@ pub(super) fn explain(program: &OsStr, error: &io::Error) -> String {
             let first = name.split_inclusive(|c: char| c.is_whitespace() || c == '=').next().unwrap_or_default();
             let shown = if first.len() < name.len() { format!("{first}…") } else { first.to_owned() };
             return format!(
-                "can't start the command {shown:?}: no program has this name; shell syntax needs a shell, so write `dlock run KEY -c '…'` or `-- sh -c '…'`"
+                "can't start the command {shown:?}: no program has this name; shell syntax needs a shell, so write \
+                 `dlock run KEY -c '…'` or `-- sh -c '…'`"
             );
         }
         (io::ErrorKind::NotFound, None) if !name.contains('/') && Path::new(program).is_file() => {

@@ -1,10 +1,11 @@
 //! Decides in which process group the command runs, and keeps the terminal working.
 //!
-//! At a terminal on Linux, the command stays in the caller's group. Keys then reach the calling script too, and all programs of a
-//! pipeline can use the terminal. Without a terminal, the command gets its own group, so that its `kill 0` does not hit the caller.
+//! At a terminal on Linux, the command stays in the caller's group. Keys then reach the calling script too, and all
+//! programs of a pipeline can use the terminal. Without a terminal, the command gets its own group, so that its `kill
+//! 0` does not hit the caller.
 //!
-//! On other systems, a group of its own is the only way to find the command's descendants. That group gets the terminal's
-//! [`Foreground`].
+//! On other systems, a group of its own is the only way to find the command's descendants. That group gets the
+//! terminal's [`Foreground`].
 
 use super::process::Process;
 use nix::sys::signal::{SigSet, Signal as NixSignal};
@@ -16,8 +17,8 @@ use std::os::fd::OwnedFd;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// The pauses in milliseconds before each SIGCONT after Ctrl-Z. Editors and pagers first restore the terminal, and suspend themselves
-/// a moment later.
+/// The pauses in milliseconds before each SIGCONT after Ctrl-Z. Editors and pagers first restore the terminal, and
+/// suspend themselves a moment later.
 const RESUME_PAUSES: [u64; 5] = [0, 50, 150, 400, 1400];
 
 /// Whether this process has a controlling terminal, whatever its standard streams are.

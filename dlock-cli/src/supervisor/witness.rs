@@ -1,8 +1,8 @@
 //! [`Witness`]: tells a signal to the whole process group from a signal to `dlock` alone.
 //!
-//! Ctrl-C, `kill %1` and `timeout` signal a whole group. A command in that group must not get the signal again from `dlock`. The kernel
-//! does not say to whom a signal was addressed. So an idle process in the same group keeps all signals blocked: if the signal is
-//! pending in that process, the group has received it.
+//! Ctrl-C, `kill %1` and `timeout` signal a whole group. A command in that group must not get the signal again from
+//! `dlock`. The kernel does not say to whom a signal was addressed. So an idle process in the same group keeps all
+//! signals blocked: if the signal is pending in that process, the group has received it.
 
 use super::internal_subcommand;
 use super::process::{Process, is_pending};

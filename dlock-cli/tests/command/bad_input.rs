@@ -1,4 +1,5 @@
-//! For each kind of invalid input, `dlock` prints a specific error, returns the matching exit code, and runs no command.
+//! For each kind of invalid input, `dlock` prints a specific error, returns the matching exit code, and runs no
+//! command.
 
 use crate::common::{TestStore, on_every, stderr};
 use dlock_fixtures::{RedisOptions, RedisServer, free_port};

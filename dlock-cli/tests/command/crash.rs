@@ -85,8 +85,8 @@ fn killed_server(mut store: TestStore) {
     let (code, messages) = wait_for_exit(first, SOON);
     assert_eq!(code, Some(76), "{messages}");
     assert!(store.journal().contains("got TERM"));
-    // The deadline is at most one TTL after the server's last answer. `dlock` then tries for up to half a second to release the
-    // lock.
+    // The deadline is at most one TTL after the server's last answer. `dlock` then tries for up to half a second to
+    // release the lock.
     let took = killed.elapsed();
     assert!(took < Duration::from_millis(3_500), "[delay] {took:?} after the kill");
     assert!(started.elapsed() > Duration::from_secs(1));
@@ -190,8 +190,8 @@ fn launcher_does_not_run_the_command_if_the_supervisor_is_killed_first() {
     assert_eq!(store.journal(), "");
 }
 
-/// Several processes repeatedly add one to the number in a file. If two of them hold the lock at the same time, the sum is too
-/// small.
+/// Several processes repeatedly add one to the number in a file. If two of them hold the lock at the same time, the sum
+/// is too small.
 fn count(store: &TestStore, processes: usize, rounds: usize) {
     std::fs::write(store.path("sum"), "0").unwrap();
     let script = "n=$(cat $S); echo $((n + 1)) > $S";

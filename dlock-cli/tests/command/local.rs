@@ -99,8 +99,8 @@ fn break_takes_the_lock_from_an_orphaned_command() {
     kill_process_group(command, Signal::KILL).unwrap();
 }
 
-/// The daemon inherits the file descriptor that keeps the lock held. The supervisor must release the lock even though the daemon
-/// is still running.
+/// The daemon inherits the file descriptor that keeps the lock held. The supervisor must release the lock even though
+/// the daemon is still running.
 #[test]
 fn daemon_of_a_command_does_not_keep_the_lock() {
     let store = TestStore::local();
@@ -129,7 +129,8 @@ fn command_that_fills_the_disk_keeps_its_lock() {
     let store = TestStore::local();
     let script = "mkdir $D; mount -t tmpfs -o size=1m tmpfs $D
         export DLOCK_URL=local:$D/locks.db
-        \"$0\" run --ttl 3s --grace 100ms k -- sh -c 'cat /dev/zero > $D/data; df --output=avail $D; sleep 7; echo ended'
+        \"$0\" run --ttl 3s --grace 100ms k -- sh -c 'cat /dev/zero > $D/data; df --output=avail $D; sleep 7; echo \
+                  ended'
         echo status $?
         \"$0\" show k";
     let output = in_mount_namespace(&store, script).env("D", store.path("disk")).output().unwrap();

@@ -30,7 +30,8 @@ const OUTAGES: [(Outage, &str); 4] = [
 ];
 
 impl Outage {
-    /// Starts the store, and the server from which it may load. All slow steps are here, so that an outage begins quickly.
+    /// Starts the store, and the server from which it may load. All slow steps are here, so that an outage begins
+    /// quickly.
     fn servers(self) -> (RedisServer, RedisServer) {
         let (server, other) = (RedisServer::start(), RedisServer::start());
         if matches!(self, Outage::Loading) {
@@ -86,7 +87,8 @@ fn outage_before_the_start_is_not_contention() {
 #[test]
 #[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn outage_during_the_wait_is_not_contention() {
-    // Skip `NoMemory`. Redis still reports the holder when it is out of memory, so `dlock` correctly reports the lock as held.
+    // Skip `NoMemory`. Redis still reports the holder when it is out of memory, so `dlock` correctly reports the lock
+    // as held.
     for (outage, reason) in OUTAGES.into_iter().filter(|(outage, _)| !matches!(outage, Outage::NoMemory)) {
         let (mut server, other) = outage.servers();
         let store = TestStore { url: server.url() + "?op_timeout=2s", ..TestStore::local() };

@@ -205,7 +205,8 @@ fn lock_is_kept_while_a_command_of_another_user_runs() {
     std::fs::set_permissions(store.folder.path(), open(0o755)).unwrap();
     let su = store.path("become-root");
     let program = store.path("dlock");
-    // If this process wrote the programs, the child of another test could inherit the open file, and running them would fail.
+    // If this process wrote the programs, the child of another test could inherit the open file, and running them would
+    // fail.
     let install =
         |mode, from, to| assert!(store.command("install").args(["-m", mode, from]).arg(to).status().unwrap().success());
     install("4755", "/usr/bin/setpriv", &su);
@@ -393,7 +394,8 @@ fn stopped_command_can_be_ended() {
 fn waiting_run_survives_the_removal_of_its_program_file() {
     let store = TestStore::local();
     let program = store.path("dlock");
-    // If this process wrote the program, the child of another test could inherit the open file, and running it would fail.
+    // If this process wrote the program, the child of another test could inherit the open file, and running it would
+    // fail.
     assert!(store.command("cp").arg(env!("CARGO_BIN_EXE_dlock")).arg(&program).status().unwrap().success());
     let first = store.start(&["run", "k", "--", "sh", "-c", "echo first >> $J; sleep 60"], "first");
     let mut second = store.command(program.to_str().unwrap());

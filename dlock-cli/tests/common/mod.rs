@@ -1,5 +1,5 @@
-//! Helpers for tests that start `dlock` as a process. The commands that `dlock` runs append lines to a journal file, which the
-//! tests read.
+//! Helpers for tests that start `dlock` as a process. The commands that `dlock` runs append lines to a journal file,
+//! which the tests read.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used, reason = "each test file uses its part")]
 
 mod replica;

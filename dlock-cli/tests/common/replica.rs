@@ -8,7 +8,8 @@ use std::fs::{self, File};
 use std::path::PathBuf;
 use std::process::{Child, Command};
 
-/// Its commands start in the store's folder, and find the replica's name in `REPLICA`. Dropping this value kills it, as a crash would.
+/// Its commands start in the store's folder, and find the replica's name in `REPLICA`. Dropping this value kills it, as
+/// a crash would.
 pub struct Replica {
     pub process: Child,
     pub crontab: PathBuf,

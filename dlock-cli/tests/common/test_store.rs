@@ -26,8 +26,8 @@ const NOTICED: Duration = Duration::from_millis(500);
 /// The TTL in the tests that kill a holder.
 const TTL: Duration = Duration::from_secs(2);
 
-/// Defines a constructor for each store, and [`TestStore::all`]. Each line has the store's name, its cargo feature, and the capabilities
-/// of its backend.
+/// Defines a constructor for each store, and [`TestStore::all`]. Each line has the store's name, its cargo feature, and
+/// the capabilities of its backend.
 macro_rules! stores {
     ($($name:ident $feature:literal $capabilities:expr;)*) => {
         impl TestStore {
@@ -92,7 +92,8 @@ impl TestStore {
         (link, url)
     }
 
-    /// Pauses a client's process between its writes. In the middle of one, it would block a local store for all clients.
+    /// Pauses a client's process between its writes. In the middle of one, it would block a local store for all
+    /// clients.
     pub fn pause_client(&self, process: rustix::process::Pid) {
         let _writer = self.url.strip_prefix("local:").map(|file| {
             let writer = rusqlite::Connection::open(file).unwrap();
@@ -108,8 +109,8 @@ impl TestStore {
     }
 }
 
-/// Defines one test per store. Each test passes its store to `$check`. If the first argument is `server`, only stores that have a
-/// server are tested. Only the feature `__all-tests` runs the tests that need a server.
+/// Defines one test per store. Each test passes its store to `$check`. If the first argument is `server`, only stores
+/// that have a server are tested. Only the feature `__all-tests` runs the tests that need a server.
 #[allow(unused_macros, reason = "each test file uses its part")]
 macro_rules! on_every {
     (store, $name:ident, $check:expr) => {

@@ -23,7 +23,8 @@ fn assert_one_job_ends_the_cycle(store: &TestStore, jobs: Vec<std::process::Chil
 
 on_every!(store, job_gets_its_own_lock_and_a_cycle_ends, |store: TestStore| {
     let store = store.patient();
-    let script = "dlock run k -c 'OUTER=$DLOCK_TOKEN dlock run j -- dlock run k -- printenv OUTER DLOCK_TOKEN && dlock show -q k'";
+    let script = "dlock run k -c 'OUTER=$DLOCK_TOKEN dlock run j -- dlock run k -- printenv OUTER DLOCK_TOKEN && \
+                  dlock show -q k'";
     let text = expect(&store, script, 0, "\n");
     assert_eq!(text.lines().next(), text.lines().nth(1));
     let jobs = [job("a -- dlock run c", "b"), job("b", "a")].map(|script| start(&store, &script));
@@ -49,7 +50,8 @@ async fn deadlocks_shows_a_cycle_whose_command_is_suspended() {
     let store = TestStore::redis();
     let script = |own, next| {
         format!(
-            "dlock run {own} -c 'echo holds >>$J; until [ -e go-{own} ]; do sleep 0.05; done; echo $$ >pid-{own}; exec dlock run --ttl 5m {next} -- echo ran'"
+            "dlock run {own} -c 'echo holds >>$J; until [ -e go-{own} ]; do sleep 0.05; done; echo $$ >pid-{own}; \
+             exec dlock run --ttl 5m {next} -- echo ran'"
         )
     };
     let jobs = [script("a", "b"), script("b", "a")].map(|script| start(&store, &script));
@@ -117,7 +119,8 @@ fn commands_of_one_job_take_turns_with_another_lock() {
 on_every!(local_and_redis, job_ends_with_any_of_its_locks, job_ends_with_any_of_its_locks);
 
 fn job_ends_with_any_of_its_locks(store: TestStore) {
-    let script = "dlock run --ttl 6s --all b a -c 'echo $DLOCK_KEY $DLOCK_TOKENS >tokens; dlock run a -c \"echo works >>$J; sleep 200\"'";
+    let script = "dlock run --ttl 6s --all b a -c 'echo $DLOCK_KEY $DLOCK_TOKENS >tokens; dlock run a -c \"echo works \
+                  >>$J; sleep 200\"'";
     let job = start(&store, script);
     store.wait_for("works", SOON);
     expect(&store, "dlock run --try --all 0 b -- true", 75, "\"b\" is held by");

@@ -32,7 +32,8 @@ on_every!(store, step_keeps_its_ticket_and_ends_with_it, |store: TestStore| {
 #[test]
 #[ignore = "full: outlasts a ticket on each store"]
 fn step_that_outlasts_its_ticket_keeps_the_lock() {
-    let script = "T=$(dlock acquire k --for 10s) && dlock run --ttl 10s --grace 1s $T -c 'sleep 65; dlock show -q k' && dlock release $T";
+    let script = "T=$(dlock acquire k --for 10s) && dlock run --ttl 10s --grace 1s $T -c 'sleep 65; dlock show -q k' \
+                  && dlock release $T";
     let stores: Vec<_> = TestStore::all().into_iter().filter(|store| store.name != "zk").collect();
     let steps: Vec<_> = stores.iter().map(|store| start(store, script)).collect();
     for (store, (code, text)) in stores.iter().zip(steps.into_iter().map(finish)) {

@@ -15,7 +15,8 @@ use std::time::Duration;
 const PATIENCE: Duration = Duration::from_secs(120);
 const COUNTER: &str = "DLOCK_TEST_COUNTER";
 
-/// The resource. It takes the lines `read TOKEN PID` and `write TOKEN VALUE`, and answers with its value or with `refused`.
+/// The resource. It takes the lines `read TOKEN PID` and `write TOKEN VALUE`, and answers with its value or with
+/// `refused`.
 #[derive(Default)]
 struct Counter {
     gate: Gate,
@@ -45,7 +46,8 @@ impl Counter {
     }
 }
 
-/// The body of a worker process, which runs until its standard input ends. As a test of its own, it checks one undisturbed addition.
+/// The body of a worker process, which runs until its standard input ends. As a test of its own, it checks one
+/// undisturbed addition.
 #[test]
 fn worker() {
     let Ok(address) = std::env::var(COUNTER) else {

@@ -32,7 +32,8 @@ pub(crate) fn terminate(child: &Child) {
     rustix::process::kill_process(rustix::process::Pid::from_child(child), rustix::process::Signal::TERM).unwrap();
 }
 
-/// Writes a program into the store's folder. A shell does that, because a process that another test forks could keep the file open.
+/// Writes a program into the store's folder. A shell does that, because a process that another test forks could keep
+/// the file open.
 pub(crate) fn program(store: &TestStore, name: &str, body: &str) {
     expect(store, &format!("cat >{name} <<'END'\n#!/bin/sh\n{body}\nEND\nchmod +x {name}"), 0, "");
 }

@@ -1,7 +1,7 @@
 //! Scripts and terminal situations that must work under `dlock run` as they do under `flock`.
 //!
-//! bash runs each script. `$LOCK` is the words in front of a command, and stands for `$TOOL $KEY $DASHES`. `$FREE` waits until the lock
-//! is free, because `flock` exits before the processes that have inherited its lock.
+//! bash runs each script. `$LOCK` is the words in front of a command, and stands for `$TOOL $KEY $DASHES`. `$FREE`
+//! waits until the lock is free, because `flock` exits before the processes that have inherited its lock.
 
 pub(crate) struct Case {
     pub(crate) name: &'static str,

@@ -43,7 +43,8 @@ fn no_worker_runs_beside_the_next_holder(store: &TestStore, end: End, has_termin
     let is_alive = matches!(end, End::ToDlock(Signal::TERM) | End::SupervisorKilled | End::MaxHold);
     let ttl = if is_alive { "--ttl 1m --grace 1s" } else { "--ttl 4s" };
     let script = format!(
-        "$DLOCK run {ttl} --linger 1s {limit} k -- sh job & echo $! >dlock; sh -c 'until [ -e end ]; do sleep 0.1; done'"
+        "$DLOCK run {ttl} --linger 1s {limit} k -- sh job & echo $! >dlock; sh -c 'until [ -e end ]; do sleep 0.1; \
+         done'"
     );
     let mut shell = Terminal::shell(store, &script, has_terminal);
     shell.envs(link.as_ref().map(|(_, url)| ("DLOCK_URL", url)));
@@ -51,7 +52,8 @@ fn no_worker_runs_beside_the_next_holder(store: &TestStore, end: End, has_termin
     let workers = || std::fs::read_to_string(store.path("workers")).unwrap_or_default();
     wait_until("five workers run", SOON, || workers().lines().count() == 5);
     let daemon = pid(store, "daemon");
-    let check = "for p in $(cat workers); do read _ _ state _ </proc/$p/stat && [ $state != Z ] && echo $p runs; done 2>&-; echo checked";
+    let check = "for p in $(cat workers); do read _ _ state _ </proc/$p/stat && [ $state != Z ] && echo $p runs; done \
+                 2>&-; echo checked";
     let mut next = store.dlock(&["run", "--wait", "40s", "k", "--", "sh", "-c", check]);
     let next = next.current_dir(store.folder.path()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     let dlock = pid(store, "dlock");
@@ -236,7 +238,8 @@ fn missing_proc_is_named() {
     assert!(stderr(&output).contains("needs /proc"), "{}", stderr(&output));
 }
 
-/// The process ids in such a `/proc` mean other processes, so `dlock` must rely on the process group, as it does on macOS.
+/// The process ids in such a `/proc` mean other processes, so `dlock` must rely on the process group, as it does on
+/// macOS.
 #[test]
 #[cfg_attr(not(feature = "__all-tests"), ignore = "needs namespaces; use `cargo xtask test`")]
 fn proc_of_another_namespace_is_not_used() {

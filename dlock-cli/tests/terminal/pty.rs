@@ -24,7 +24,8 @@ impl Terminal {
         Self::start(Self::shell(store, script, true))
     }
 
-    /// Unless the terminal `is_controlling`, it only carries the standard streams, and the session is like that of a cron job.
+    /// Unless the terminal `is_controlling`, it only carries the standard streams, and the session is like that of a
+    /// cron job.
     pub(crate) fn shell(store: &TestStore, script: &str, is_controlling: bool) -> Command {
         let mut command = store.command("env");
         command
@@ -65,7 +66,8 @@ impl Terminal {
         self.keyboard.write_all(keys.as_bytes()).unwrap();
     }
 
-    /// Waits until no process uses the terminal any more. Returns the shell's status, or `None` if it hangs, and all output.
+    /// Waits until no process uses the terminal any more. Returns the shell's status, or `None` if it hangs, and all
+    /// output.
     pub(crate) fn finish(mut self) -> (Option<ExitStatus>, String) {
         let started = Instant::now();
         wait_until("the script ends", SOON * 3, || self.reader.is_finished() || started.elapsed() > SOON * 2);

@@ -37,8 +37,8 @@ pub type ConsulBackend = SessionBackend<ConsulStore>;
 /// | client certificate | `cert=` and `key=`, or their variables; read for each connection | Consul 1.7, outside the test suite |
 /// | password for a proxy in front of Consul | `CONSUL_HTTP_AUTH` | a test proxy |
 ///
-/// For `dlock ls` and `dlock show`, `read` on the keys is enough. To limit a token to `--prefix billing`, replace the rule for `dlock/` by
-/// two: for `dlock/billing=2f` and `dlock/.withdrawn/`.
+/// For `dlock ls` and `dlock show`, `read` on the keys is enough. To limit a token to `--prefix billing`, replace the
+/// rule for `dlock/` by two: for `dlock/billing=2f` and `dlock/.withdrawn/`.
 ///
 /// # Variables
 ///
@@ -72,15 +72,16 @@ pub fn driver() -> Driver {
 /// All sessions belong to the node `dlock`, because the sessions of a server's node [end when that server
 /// fails](https://github.com/hashicorp/consul/issues/6793). After a restart or an election, each session starts over.
 ///
-/// A client that can't renew its locks treats them as lost after one TTL. If someone deletes a holder's key, the holder notices within a
-/// third of the TTL.
+/// A client that can't renew its locks treats them as lost after one TTL. If someone deletes a holder's key, the holder
+/// notices within a third of the TTL.
 ///
 /// # Format
 ///
-/// Each lock has a folder, in whose name all but ASCII letters, digits, `-` and `_` is escaped. Each holder and waiter has one key there.
-/// Its `CreateIndex` determines the place in the queue and the token. Its value has a label and a time for display. The key of a finished
-/// job or a ticket has a session of its own, and its value then also has the token and the end of a job, in the field `moved`. `dlock show`
-/// prints a ticket's whole time, because Consul does not say how much is left.
+/// Each lock has a folder, in whose name all but ASCII letters, digits, `-` and `_` is escaped. Each holder and waiter
+/// has one key there. Its `CreateIndex` determines the place in the queue and the token. Its value has a label and a
+/// time for display. The key of a finished job or a ticket has a session of its own, and its value then also has the
+/// token and the end of a job, in the field `moved`. `dlock show` prints a ticket's whole time, because Consul does not
+/// say how much is left.
 ///
 /// ```text
 /// dlock/invoices=2f42/x-0f9d…    exclusive
@@ -89,7 +90,8 @@ pub fn driver() -> Driver {
 /// dlock/.withdrawn/694d…         one per session, rewritten to cancel a request
 /// ```
 ///
-/// The records of jobs and moves are notes, which stay: the note `a/b` is the key `dlock/a=2fb.note`, without a session.
+/// The records of jobs and moves are notes, which stay: the note `a/b` is the key `dlock/a=2fb.note`, without a
+/// session.
 pub struct ConsulStore {
     queues: Queues,
     notes: Notes,
@@ -106,7 +108,8 @@ struct Created {
 
 /// The maximum number of blocking queries in flight. Each query occupies a connection.
 const MOST_QUERIES: usize = 64;
-/// The time limit for a blocking query. The server keeps the connection open this long even if the client abandons the query.
+/// The time limit for a blocking query. The server keeps the connection open this long even if the client abandons the
+/// query.
 const QUERY: Duration = Duration::from_secs(10);
 /// The timeout for checking that the held locks still exist.
 const CHECK: Duration = Duration::from_secs(5);
@@ -155,7 +158,8 @@ impl ConsulStore {
         let mut index = entry.revision.and_then(|index| u64::try_from(index).ok()).unwrap_or_default();
         if consul_lock::is_other_program(entry) {
             if index == 0 {
-                // The other program has died. Consul does not report the end of a lock-delay, so check again after a short pause.
+                // The other program has died. Consul does not report the end of a lock-delay, so check again after a
+                // short pause.
                 return async { Clock::system().sleep(POLL).await }.boxed();
             }
             return self.query(async move { client.wait_for_key(&name, index, QUERY).await.map(drop) });
@@ -175,8 +179,8 @@ impl ConsulStore {
         })
     }
 
-    /// Waits until a blocking query reports a change. If the query fails or too many queries are in flight, waits for [`POLL`]
-    /// instead.
+    /// Waits until a blocking query reports a change. If the query fails or too many queries are in flight, waits for
+    /// [`POLL`] instead.
     fn query(&self, query: impl Future<Output = Result<()>> + Send + 'static) -> BoxFuture<'static, ()> {
         let blocking_queries = self.blocking_queries.clone();
         async move {
@@ -198,7 +202,8 @@ impl SessionStore for ConsulStore {
 
     const NAME: &'static str = "consul";
 
-    /// The shortest TTL is Consul's default for `session_ttl_min`. The URL parameter `session_ttl_min` overrides this value.
+    /// The shortest TTL is Consul's default for `session_ttl_min`. The URL parameter `session_ttl_min` overrides this
+    /// value.
     const CAPABILITIES: Capabilities = Capabilities {
         shared: true,
         permits: true,
@@ -255,15 +260,15 @@ impl SessionStore for ConsulStore {
     }
 
     async fn open(&self, ttl: Duration) -> Result<(Arc<ConsulSession>, Duration)> {
-        // With the default `Checks`, the session would also end when its node fails a health check. With the default `LockDelay`, the
-        // session's keys would stay blocked for 15 s after it ends.
+        // With the default `Checks`, the session would also end when its node fails a health check. With the default
+        // `LockDelay`, the session's keys would stay blocked for 15 s after it ends.
         let order = serde_json::json!({
             "Name": "dlock", "Node": NODE, "TTL": format!("{}s", ttl.as_secs()), "LockDelay": "0s",
             "Behavior": "delete",
             "Checks": [],
         });
-        // By default, the session would belong to the node of the agent that creates it. Consul removes a node and its sessions when
-        // the agent leaves the cluster. It also removes a failed server's node after a while.
+        // By default, the session would belong to the node of the agent that creates it. Consul removes a node and its
+        // sessions when the agent leaves the cluster. It also removes a failed server's node after a while.
         let mut node = serde_json::json!({ "Node": NODE, "Address": "127.0.0.1" });
         let client = &self.queues.client;
         if let Some(partition) = &client.partition {
@@ -318,8 +323,8 @@ impl SessionStore for ConsulStore {
         request: &Request,
         is_repeated: bool,
     ) -> Result<TryEnqueue> {
-        // Read the queue first, so that an attempt writes nothing if the lock is held. A retry skips this step, because the first
-        // request may have added an entry.
+        // Read the queue first, so that an attempt writes nothing if the lock is held. A retry skips this step, because
+        // the first request may have added an entry.
         if !is_repeated {
             let queue = self.queues.read(None, request.key()).await?.queue;
             match queue.standing_of_next(request.mode()) {
@@ -354,8 +359,8 @@ impl SessionStore for ConsulStore {
             let changed = async move { client.wait_for_folder(&folder, index, QUERY).await };
             return Ok((self.query(changed), None));
         };
-        // If the entry belongs to this session, no blocking query is needed. Either this client deletes the entry itself, or it
-        // notices the deletion after the next keep-alive.
+        // If the entry belongs to this session, no blocking query is needed. Either this client deletes the entry
+        // itself, or it notices the deletion after the next keep-alive.
         let Some(gone) = session.watch(&entry.name) else { return Ok((self.wait_until_gone(entry), None)) };
         let latest = if gone.is_fired() { Some(self.queue(session, key).await?) } else { None };
         Ok((async move { gone.fired().await }.boxed(), latest))

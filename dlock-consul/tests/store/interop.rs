@@ -178,8 +178,8 @@ async fn consul_lock_and_dlock_never_hold_together() {
     take_turns(&locks, &file, 100, other).await;
 }
 
-/// A Go program that repeatedly takes an `api.Lock` and adds 1 to the number in a file. The program's arguments are the lock's
-/// key, the path of the file and the number of increments.
+/// A Go program that repeatedly takes an `api.Lock` and adds 1 to the number in a file. The program's arguments are the
+/// lock's key, the path of the file and the number of increments.
 const GO: &str = r#"package main
 
 import (

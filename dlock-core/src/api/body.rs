@@ -4,7 +4,8 @@ use crate::{Error, ErrorKind, Held, Lock, LockGuard, LostCause, Result};
 use futures_util::FutureExt;
 use std::panic::{AssertUnwindSafe, resume_unwind};
 
-/// Runs `body` until it ends or the lock is lost. Catches a panic, which could end the runtime before a release in the background.
+/// Runs `body` until it ends or the lock is lost. Catches a panic, which could end the runtime before a release in the
+/// background.
 #[allow(clippy::future_not_send, reason = "it is `Send` if the body is")]
 pub(crate) async fn until_lost<H, Fut: Future>(
     lost: impl Future<Output = LostCause>,
@@ -20,8 +21,8 @@ pub(crate) async fn until_lost<H, Fut: Future>(
 
 /// Ends the locks of a body that was dropped at a loss, and returns that loss.
 ///
-/// After `max_hold`, the store still has the lock, and the process may exit before a release in the background. After other losses, the
-/// store may be down, so the release must not delay the error.
+/// After `max_hold`, the store still has the lock, and the process may exit before a release in the background. After
+/// other losses, the store may be down, so the release must not delay the error.
 pub(crate) async fn end_after_loss(loss: Error, release: impl Future<Output = Result<()>> + Send) -> Error {
     if loss.lost_cause() == Some(LostCause::MaxHold) {
         let _same_loss = release.await;
@@ -29,7 +30,8 @@ pub(crate) async fn end_after_loss(loss: Error, release: impl Future<Output = Re
     loss
 }
 
-/// The locks of a body that can fail. If it returns an error or panics, they lose their `at_least`, so that another machine tries.
+/// The locks of a body that can fail. If it returns an error or panics, they lose their `at_least`, so that another
+/// machine tries.
 pub(crate) struct Fallible(pub(crate) Vec<Held>);
 
 impl Fallible {
@@ -53,8 +55,8 @@ impl Drop for Fallible {
 pub struct Finished<T> {
     /// What the body returned.
     pub output: T,
-    /// A [`LeaseLost`](ErrorKind::LeaseLost) error if the lock was lost before the body returned, so that another holder may have
-    /// worked at the same time.
+    /// A [`LeaseLost`](ErrorKind::LeaseLost) error if the lock was lost before the body returned, so that another
+    /// holder may have worked at the same time.
     pub loss: Option<Error>,
 }
 
@@ -89,8 +91,8 @@ impl<T, E: From<Error>> Finished<Result<T, E>> {
 }
 
 impl LockGuard {
-    /// Runs `body` and releases the lock, as [`Lock::run`] does. If the loss of the lock shows only after `body` has returned, the
-    /// caller gets both: the output, such as a receipt, and the loss.
+    /// Runs `body` and releases the lock, as [`Lock::run`] does. If the loss of the lock shows only after `body` has
+    /// returned, the caller gets both: the output, such as a receipt, and the loss.
     ///
     /// # Cancel safety
     /// The same as for [`Lock::run`].
@@ -116,11 +118,12 @@ impl LockGuard {
 }
 
 impl Lock {
-    /// Like [`run`](Self::run), for a body that can fail. The call returns one `Result` with the program's own error type, which must
-    /// convert from dlock's. If the body fails or panics, the store does not keep the lock for [`at_least`](Self::at_least).
+    /// Like [`run`](Self::run), for a body that can fail. The call returns one `Result` with the program's own error
+    /// type, which must convert from dlock's. If the body fails or panics, the store does not keep the lock for
+    /// [`at_least`](Self::at_least).
     ///
-    /// The compiler takes the error type from the body's last call, or from the function that returns this call's result. If the body
-    /// ends in `Ok(…)` and you apply `?` to the call, write `Ok::<_, AppError>(…)`.
+    /// The compiler takes the error type from the body's last call, or from the function that returns this call's
+    /// result. If the body ends in `Ok(…)` and you apply `?` to the call, write `Ok::<_, AppError>(…)`.
     ///
     /// ```
     /// # use dlock_core as dlocks;

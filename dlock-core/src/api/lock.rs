@@ -10,8 +10,8 @@ use std::time::Duration;
 
 /// One key and the settings for locking it.
 ///
-/// Create a `Lock` with [`Locks::lock`](crate::Locks::lock), change its settings, and use it as often as you like. An invalid key or
-/// setting is reported when you acquire the lock.
+/// Create a `Lock` with [`Locks::lock`](crate::Locks::lock), change its settings, and use it as often as you like. An
+/// invalid key or setting is reported when you acquire the lock.
 ///
 /// | to … | call |
 /// |---|---|
@@ -27,7 +27,8 @@ use std::time::Duration;
 pub struct Lock(pub(crate) LockOptions);
 
 impl Lock {
-    /// Makes this a shared lock. Many callers can hold a shared lock at once, but never together with an exclusive holder.
+    /// Makes this a shared lock. Many callers can hold a shared lock at once, but never together with an exclusive
+    /// holder.
     ///
     /// All stores except Redis, etcd, ZooKeeper and Consul keep at most 512 holders of one lock. One more gets
     /// [`Unsupported`](crate::ErrorKind::Unsupported).
@@ -51,8 +52,8 @@ impl Lock {
     /// Makes this a permit lock, which at most `limit` callers can hold at the same time. The store's limit for
     /// [`shared`](Lock::shared) holders also applies to permits.
     ///
-    /// You can change the number while the key is busy. The smallest number among the holders and the caller counts. So a lower
-    /// number takes effect at once, and a higher one when the last holder with the old number has left.
+    /// You can change the number while the key is busy. The smallest number among the holders and the caller counts. So
+    /// a lower number takes effect at once, and a higher one when the last holder with the old number has left.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -71,8 +72,8 @@ impl Lock {
         self
     }
 
-    /// Sets the TTL: how long the store keeps the lock without a renewal. If the holder crashes, other clients wait until the TTL
-    /// has expired.
+    /// Sets the TTL: how long the store keeps the lock without a renewal. If the holder crashes, other clients wait
+    /// until the TTL has expired.
     ///
     /// The TTL can be anywhere from 10 ms to 24 h. Some stores round it up. The default is the client's TTL: see
     /// [`LocksBuilder::ttl`](crate::LocksBuilder::ttl).
@@ -92,22 +93,25 @@ impl Lock {
         self
     }
 
-    /// Sets the human-readable label that `inspect` shows for the lock. The default is the client's label. Labels longer than
-    /// [`Request::MAX_LABEL_BYTES`](crate::Request::MAX_LABEL_BYTES) are cut, and end in `…`. dlock marks holders with `[finished]`, `[ticket]`
-    /// and `[scope …]`, so it puts a backslash in front of such words in your label.
+    /// Sets the human-readable label that `inspect` shows for the lock. The default is the client's label. Labels
+    /// longer than [`Request::MAX_LABEL_BYTES`](crate::Request::MAX_LABEL_BYTES) are cut, and end in `…`. dlock
+    /// marks holders with `[finished]`, `[ticket]` and `[scope …]`, so it puts a backslash in front of such words
+    /// in your label.
     ///
-    /// Tasks of one client that wait for the same lock share one entry in the store, which has the label of the first task.
+    /// Tasks of one client that wait for the same lock share one entry in the store, which has the label of the first
+    /// task.
     pub fn label(mut self, label: impl Into<String>) -> Self {
         self.0.label = Some(label::escape(label.into()).into());
         self
     }
 
-    /// Names the kind of this lock. Its metrics get the label `group` with this name. The name is a constant, so that the number of
-    /// series stays small.
+    /// Names the kind of this lock. Its metrics get the label `group` with this name. The name is a constant, so that
+    /// the number of series stays small.
     ///
-    /// The client also learns how long each kind of lock is usually held, and warns once about a hold that lasts ten times longer.
-    /// Without a group, locks are of one kind if their keys have the same [pattern](crate::LockKey::pattern). The warning needs eight
-    /// earlier releases and a hold of at least a second, and never concerns a leader. A client remembers up to 1,024 kinds.
+    /// The client also learns how long each kind of lock is usually held, and warns once about a hold that lasts ten
+    /// times longer. Without a group, locks are of one kind if their keys have the same
+    /// [pattern](crate::LockKey::pattern). The warning needs eight earlier releases and a hold of at least a
+    /// second, and never concerns a leader. A client remembers up to 1,024 kinds.
     ///
     /// Tasks pass a lock to each other only within a group, so give each key one group.
     ///
@@ -127,8 +131,8 @@ impl Lock {
     /// Limits how long [`acquire`](Lock::acquire) waits while others hold the lock. By default, there is no limit.
     /// [`try_acquire`](Lock::try_acquire) and [`try_run`](Lock::try_run) wait for no holder, and ignore this setting.
     ///
-    /// A limit of zero means one attempt, which may take up to `op_timeout`. With any other limit, the store has at least 250 ms for
-    /// its first answer, so that a slow link is not taken for an outage.
+    /// A limit of zero means one attempt, which may take up to `op_timeout`. With any other limit, the store has at
+    /// least 250 ms for its first answer, so that a slow link is not taken for an outage.
     ///
     /// ```
     /// # use dlock_core as dlocks;
@@ -149,16 +153,17 @@ impl Lock {
         self
     }
 
-    /// Sets how long before the lease's deadline the lock is treated as lost. This gives the holder time to stop. The margin can be
-    /// at most a third of the TTL.
+    /// Sets how long before the lease's deadline the lock is treated as lost. This gives the holder time to stop. The
+    /// margin can be at most a third of the TTL.
     pub fn margin(mut self, margin: Duration) -> Self {
         self.0.margin = margin;
         self
     }
 
-    /// Limits how long the lock is held. After that time, the lock is lost with the cause [`MaxHold`](crate::LostCause::MaxHold),
-    /// and the client no longer renews it. Other clients can get the lock when the guard is dropped, or after one TTL at the
-    /// latest. The holder can [extend](Held::extend_max_hold) the limit.
+    /// Limits how long the lock is held. After that time, the lock is lost with the cause
+    /// [`MaxHold`](crate::LostCause::MaxHold), and the client no longer renews it. Other clients can get the lock
+    /// when the guard is dropped, or after one TTL at the latest. The holder can [extend](Held::extend_max_hold)
+    /// the limit.
     ///
     /// ```
     /// # use dlock_core as dlocks;
@@ -176,19 +181,20 @@ impl Lock {
         self
     }
 
-    /// Keeps the lock for at least this long after it was acquired, even if it is released earlier. Machines whose timers differ by less
-    /// than that then run a short job only once.
+    /// Keeps the lock for at least this long after it was acquired, even if it is released earlier. Machines whose
+    /// timers differ by less than that then run a short job only once.
     ///
-    /// The store keeps the lock, so the process may exit after the release, or after [`close`](crate::Locks::close). If the process dies
-    /// before, the lock ends after its TTL. A job that is dropped halfway also counts as finished. A job that has failed can call
-    /// [`Held::cancel_at_least`]. A [`Job`](crate::Job) records its outcome instead, and needs no guessed time.
+    /// The store keeps the lock, so the process may exit after the release, or after [`close`](crate::Locks::close). If
+    /// the process dies before, the lock ends after its TTL. A job that is dropped halfway also counts as finished.
+    /// A job that has failed can call [`Held::cancel_at_least`]. A [`Job`](crate::Job) records its outcome instead,
+    /// and needs no guessed time.
     ///
-    /// The next holder may follow late: by the store's usual delay after a TTL, and by up to five seconds if it was already waiting during
-    /// a short job. On etcd and Consul, the clients' wall clocks decide when the time is over, so a clock that is ahead ends it early.
-    /// Consul with `consul_lock=true` does not support this setting.
+    /// The next holder may follow late: by the store's usual delay after a TTL, and by up to five seconds if it was
+    /// already waiting during a short job. On etcd and Consul, the clients' wall clocks decide when the time is
+    /// over, so a clock that is ahead ends it early. Consul with `consul_lock=true` does not support this setting.
     ///
-    /// If the store is away when the job ends, the client keeps trying until the lease ends. It then logs a warning, and `release`
-    /// fails. [`run`](Lock::run) still returns the job's output.
+    /// If the store is away when the job ends, the client keeps trying until the lease ends. It then logs a warning,
+    /// and `release` fails. [`run`](Lock::run) still returns the job's output.
     ///
     /// The lock must be exclusive, and the time at most a day. ZooKeeper, and Consul with `consul_lock=true`, answer
     /// [`Unsupported`](crate::ErrorKind::Unsupported).
@@ -211,8 +217,8 @@ impl Lock {
         self
     }
 
-    /// The TTL that the client requests: the configured TTL, rounded up to a value that the store supports. The store may grant a
-    /// longer TTL, which [`Held::ttl`] returns.
+    /// The TTL that the client requests: the configured TTL, rounded up to a value that the store supports. The store
+    /// may grant a longer TTL, which [`Held::ttl`] returns.
     ///
     /// # Errors
     /// Fails if the key or a setting is invalid, or if the store does not support a setting.
@@ -222,8 +228,8 @@ impl Lock {
 
     /// Waits for the lock.
     ///
-    /// If the lock is granted but the future is not polled for a second, the client releases the lock, so that others can use it.
-    /// At the next poll, the call starts waiting again.
+    /// If the lock is granted but the future is not polled for a second, the client releases the lock, so that others
+    /// can use it. At the next poll, the call starts waiting again.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -241,16 +247,18 @@ impl Lock {
     /// background.
     ///
     /// # Errors
-    /// - [`TimedOut`](crate::ErrorKind::TimedOut): the call did not get the lock within [`wait_at_most`](Lock::wait_at_most).
-    ///   [`Error::lock_info`](crate::Error::lock_info) shows who holds the lock.
+    /// - [`TimedOut`](crate::ErrorKind::TimedOut): the call did not get the lock within
+    ///   [`wait_at_most`](Lock::wait_at_most). [`Error::lock_info`](crate::Error::lock_info) shows who holds the lock.
     /// - [`Unavailable`](crate::ErrorKind::Unavailable): the store has failed for `op_timeout`. If the store is silent,
     ///   the call takes twice that time, because it tries once more. If the call already has an entry in the store's
     ///   queue, the time limit is [`LocksBuilder::outage`](crate::LocksBuilder::outage) instead.
     /// - [`InvalidKey`](crate::ErrorKind::InvalidKey), [`InvalidConfig`](crate::ErrorKind::InvalidConfig) and
-    ///   [`Unsupported`](crate::ErrorKind::Unsupported): the key or a setting is invalid, or the store does not support a setting.
-    /// - [`Unauthorized`](crate::ErrorKind::Unauthorized): the store has refused the call. If it has served this client before, the
-    ///   call first tries again for three seconds.
-    /// - [`Corrupt`](crate::ErrorKind::Corrupt) and [`Closed`](crate::ErrorKind::Closed): see [`ErrorKind`](crate::ErrorKind).
+    ///   [`Unsupported`](crate::ErrorKind::Unsupported): the key or a setting is invalid, or the store does not support
+    ///   a setting.
+    /// - [`Unauthorized`](crate::ErrorKind::Unauthorized): the store has refused the call. If it has served this client
+    ///   before, the call first tries again for three seconds.
+    /// - [`Corrupt`](crate::ErrorKind::Corrupt) and [`Closed`](crate::ErrorKind::Closed): see
+    ///   [`ErrorKind`](crate::ErrorKind).
     pub fn acquire(&self) -> Acquire {
         acquire::acquire(&self.0)
     }
@@ -303,8 +311,8 @@ impl Lock {
         acquire::try_acquire(&self.0)
     }
 
-    /// Waits for the lock, runs `body` while the lock is held, and releases the lock. If the lock is lost, `body` is dropped. If
-    /// `body` panics, the panic continues after the release.
+    /// Waits for the lock, runs `body` while the lock is held, and releases the lock. If the lock is lost, `body` is
+    /// dropped. If `body` panics, the panic continues after the release.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -321,9 +329,9 @@ impl Lock {
     /// If the future is dropped, `body` is dropped as well, and the lock is released in the background.
     ///
     /// # Errors
-    /// The same errors as [`acquire`](Lock::acquire), and [`LeaseLost`](crate::ErrorKind::LeaseLost) if the lock was lost before `body`
-    /// finished. After a `LeaseLost` error, `body` may have done only part of its work. A lease that expires after the end of
-    /// `body` is no loss.
+    /// The same errors as [`acquire`](Lock::acquire), and [`LeaseLost`](crate::ErrorKind::LeaseLost) if the lock was
+    /// lost before `body` finished. After a `LeaseLost` error, `body` may have done only part of its work. A lease
+    /// that expires after the end of `body` is no loss.
     pub fn run<F, Fut, T>(&self, body: F) -> impl Future<Output = Result<T>> + use<F, Fut, T>
     where
         F: FnOnce(Held) -> Fut,
@@ -333,8 +341,8 @@ impl Lock {
         async move { acquire.await?.run(body).await?.unless_lost() }
     }
 
-    /// Like [`run`](Lock::run), but returns `None` without running `body` if others hold the lock. For a body that can fail, use
-    /// [`try_run_fallible`](Lock::try_run_fallible): an error inside the `Option` is easy to miss.
+    /// Like [`run`](Lock::run), but returns `None` without running `body` if others hold the lock. For a body that can
+    /// fail, use [`try_run_fallible`](Lock::try_run_fallible): an error inside the `Option` is easy to miss.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

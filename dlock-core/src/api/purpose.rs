@@ -7,14 +7,15 @@ use std::time::SystemTime;
 use tokio_util::sync::CancellationToken;
 
 impl Held {
-    /// The scheduled time for which a [`Job`](crate::Job) runs, which is the beginning of its period. It stays the same if the run is
-    /// late or repeated. `None` unless this is the lock of a job with a period.
+    /// The scheduled time for which a [`Job`](crate::Job) runs, which is the beginning of its period. It stays the same
+    /// if the run is late or repeated. `None` unless this is the lock of a job with a period.
     pub fn scheduled_at(&self) -> Option<SystemTime> {
         locked(&self.0.purpose).scheduled_at.map(time_at)
     }
 
-    /// Whether this leader's work should finish its batch and return: see [`Candidate::resign_within`](crate::Candidate::resign_within).
-    /// The lock is still held meanwhile. Always `false` for other locks.
+    /// Whether this leader's work should finish its batch and return: see
+    /// [`Candidate::resign_within`](crate::Candidate::resign_within). The lock is still held meanwhile. Always
+    /// `false` for other locks.
     pub fn is_resigning(&self) -> bool {
         locked(&self.0.purpose).resigning.as_ref().is_some_and(CancellationToken::is_cancelled)
     }
@@ -27,8 +28,9 @@ impl Held {
         locked(&self.0.purpose).resigning.clone().unwrap_or_default().cancelled_owned()
     }
 
-    /// Whether the work of a spawned job should save its progress and return an error: see [`SpawnedJob::stop`](crate::SpawnedJob::stop).
-    /// The lock is still held meanwhile. For a leader, this is [`is_resigning`](Self::is_resigning). Always `false` for other locks.
+    /// Whether the work of a spawned job should save its progress and return an error: see
+    /// [`SpawnedJob::stop`](crate::SpawnedJob::stop). The lock is still held meanwhile. For a leader, this is
+    /// [`is_resigning`](Self::is_resigning). Always `false` for other locks.
     pub fn is_stopping(&self) -> bool {
         self.stop_token().is_cancelled()
     }

@@ -7,7 +7,8 @@ use futures_core::stream::BoxStream;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Returns the backend's own futures. Most calls go through an `Arc`, and `async_trait` would allocate a second future for each.
+/// Returns the backend's own futures. Most calls go through an `Arc`, and `async_trait` would allocate a second future
+/// for each.
 macro_rules! forward {
     ($($method:ident($($argument:ident: &$life:lifetime $type:ty),*) -> $output:ty;)*) => {
         $(fn $method<'this, $($life,)* 'future>(

@@ -3,8 +3,8 @@
 use serde::Serialize;
 use std::time::Duration;
 
-/// What a backend supports beyond the requirements of [`LockBackend`](crate::LockBackend) and [`Lease`](crate::Lease). The
-/// conformance suite checks these values. Calls that need an unsupported feature fail with
+/// What a backend supports beyond the requirements of [`LockBackend`](crate::LockBackend) and [`Lease`](crate::Lease).
+/// The conformance suite checks these values. Calls that need an unsupported feature fail with
 /// [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Capabilities {
@@ -24,7 +24,8 @@ pub struct Capabilities {
     pub expires_after_ttls: u32,
     /// The maximum time that a running store takes to free a lock after its lease expires.
     pub lateness: Duration,
-    /// How soon the store frees the locks of a dead process. `None` if the store frees the locks only when their TTL expires.
+    /// How soon the store frees the locks of a dead process. `None` if the store frees the locks only when their TTL
+    /// expires.
     pub death_seen_within: Option<Duration>,
     /// Whether a key's fencing tokens keep increasing after a restart or data loss.
     pub token_survives: TokenSurvives,
@@ -37,8 +38,8 @@ pub struct Capabilities {
 }
 
 impl Capabilities {
-    /// The least that a backend can offer: exclusive locks that expire on their own, and waiters that poll once a second. Name only
-    /// what your store does better:
+    /// The least that a backend can offer: exclusive locks that expire on their own, and waiters that poll once a
+    /// second. Name only what your store does better:
     ///
     /// ```
     /// use dlock_core::backend::Capabilities;
@@ -91,7 +92,8 @@ pub struct TtlRange {
 pub enum Lifetime {
     /// The lease ends when its own TTL expires.
     Lease,
-    /// The lease ends together with the client's session. Locks with similar TTLs share a session, so they expire together.
+    /// The lease ends together with the client's session. Locks with similar TTLs share a session, so they expire
+    /// together.
     Session,
 }
 
@@ -100,7 +102,8 @@ pub enum Lifetime {
 pub struct TokenSurvives {
     /// Whether a key's tokens keep increasing after the server has restarted.
     pub restart: bool,
-    /// Whether a key's tokens keep increasing after a total data loss. This assumes that the store's clock was not set back.
+    /// Whether a key's tokens keep increasing after a total data loss. This assumes that the store's clock was not set
+    /// back.
     pub data_loss: bool,
 }
 

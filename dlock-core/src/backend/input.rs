@@ -1,5 +1,5 @@
-//! TLS settings, secrets, files and durations. All backends read them with these functions, so that one set of rules holds for every
-//! store. `TlsOptions` needs the cargo feature `tls` or `tls-no-provider`.
+//! TLS settings, secrets, files and durations. All backends read them with these functions, so that one set of rules
+//! holds for every store. `TlsOptions` needs the cargo feature `tls` or `tls-no-provider`.
 
 #[cfg(feature = "tls-no-provider")]
 pub use crate::tls::options::{TlsOptions, crypto_provider, private_key};

@@ -12,35 +12,38 @@ use tokio::sync::{Notify, SetOnce};
 
 /// The store's grant of a lock to one holder. A lease ends after its TTL unless it is renewed.
 ///
-/// The conformance suite tests every requirement of this trait. `docs/internals/RULES.md` explains the numbered rules, such as rule K1.
+/// The conformance suite tests every requirement of this trait. `docs/internals/RULES.md` explains the numbered rules,
+/// such as rule K1.
 #[async_trait]
 pub trait Lease: fmt::Debug + Send + Sync + 'static {
-    /// The holder id. A waiter can receive a new id: see [`Request::restart_with_new_id`](crate::Request::restart_with_new_id).
+    /// The holder id. A waiter can receive a new id: see
+    /// [`Request::restart_with_new_id`](crate::Request::restart_with_new_id).
     fn holder(&self) -> HolderId;
 
     /// The fencing token.
     ///
-    /// - The token is larger than the token of every earlier lease on the key, regardless of mode or client. Purging the lock's
-    ///   data does not reset the tokens. Whether tokens keep increasing after a server restart or data loss depends on the store:
-    ///   see [`TokenSurvives`](crate::TokenSurvives).
+    /// - The token is larger than the token of every earlier lease on the key, regardless of mode or client. Purging
+    ///   the lock's data does not reset the tokens. Whether tokens keep increasing after a server restart or data loss
+    ///   depends on the store: see [`TokenSurvives`](crate::TokenSurvives).
     /// - A renewal does not change the token, and `inspect` shows the same token.
     fn token(&self) -> FencingToken;
 
-    /// The largest fencing token that is reserved for this lease. Each task that uses the lease needs its own token: see
-    /// [`Request::tokens`](crate::Request::tokens).
+    /// The largest fencing token that is reserved for this lease. Each task that uses the lease needs its own token:
+    /// see [`Request::tokens`](crate::Request::tokens).
     ///
     /// - Every later lease on the key has a larger token.
     fn last_token(&self) -> FencingToken {
         self.token()
     }
 
-    /// Returns the fence floor. This number is at least as large as the token of every earlier exclusive lease. Every later lease has a
-    /// larger token. For an exclusive lease, the result is [`Lease::token`]. `None` if the backend does not support this feature.
+    /// Returns the fence floor. This number is at least as large as the token of every earlier exclusive lease. Every
+    /// later lease has a larger token. For an exclusive lease, the result is [`Lease::token`]. `None` if the
+    /// backend does not support this feature.
     ///
     /// The holder of a shared lock or a permit sends this number to the protected resource instead of [`Lease::token`].
     ///
-    /// - If the store does not keep the tokens of earlier leases, return the lease's own token minus one. No earlier token is larger
-    ///   than that.
+    /// - If the store does not keep the tokens of earlier leases, return the lease's own token minus one. No earlier
+    ///   token is larger than that.
     fn fence_floor(&self) -> Option<FencingToken>;
 
     /// The TTL that the store granted, which is at least the requested TTL.
@@ -48,29 +51,32 @@ pub trait Lease: fmt::Debug + Send + Sync + 'static {
 
     /// The time at which the holder must treat the lease as expired. All leases of a session share one deadline.
     ///
-    /// - No other client can get the lock before the deadline. To calculate the deadline, read the clock before you send the
-    ///   request, not after the reply: see [`valid_until`].
+    /// - No other client can get the lock before the deadline. To calculate the deadline, read the clock before you
+    ///   send the request, not after the reply: see [`valid_until`].
     /// - Once the deadline has passed, [`Deadline::extend`] can't extend it.
     /// - If the store reports that the lease has ended, the backend immediately calls [`Deadline::end`].
     fn deadline(&self) -> &Deadline;
 
-    /// Renews the lease for one TTL from now, and extends [`Lease::deadline`]. The new deadline counts from the time when the request
-    /// was sent.
+    /// Renews the lease for one TTL from now, and extends [`Lease::deadline`]. The new deadline counts from the time
+    /// when the request was sent.
     ///
-    /// - If the store no longer has an entry for this holder, the renewal fails and does not change the store. A renewal never
-    ///   creates an entry.
-    /// - In that case, call [`Deadline::mark_gone`], but only while [`ReleaseState::is_held`](crate::ReleaseState::is_held). Otherwise,
-    ///   the holder's own release may have removed the entry (rule R4).
+    /// - If the store no longer has an entry for this holder, the renewal fails and does not change the store. A
+    ///   renewal never creates an entry.
+    /// - In that case, call [`Deadline::mark_gone`], but only while
+    ///   [`ReleaseState::is_held`](crate::ReleaseState::is_held). Otherwise, the holder's own release may have removed
+    ///   the entry (rule R4).
     /// - If the entry is gone, or if [`Deadline::extend`] returns `false`, return [`Deadline::error`].
-    /// - The renewal returns no later than `answer_by`. If the connection hangs, the renewal fails with [`ErrorKind::Unavailable`]
-    ///   (rule K1). It may go on in a spawned task, so that a slow reply still extends the deadline.
+    /// - The renewal returns no later than `answer_by`. If the connection hangs, the renewal fails with
+    ///   [`ErrorKind::Unavailable`] (rule K1). It may go on in a spawned task, so that a slow reply still extends the
+    ///   deadline.
     ///
     /// # Cancel safety
     /// Not cancel-safe.
     ///
     /// # Errors
-    /// [`Error::lost(cause)`](Error::lost) if the lease has ended, which is what [`Deadline::error`] returns. `Error::new` with
-    /// [`ErrorKind::LeaseLost`] is not enough, because it has no cause. After any other error, the store may have extended the lease.
+    /// [`Error::lost(cause)`](Error::lost) if the lease has ended, which is what [`Deadline::error`] returns.
+    /// `Error::new` with [`ErrorKind::LeaseLost`] is not enough, because it has no cause. After any other error,
+    /// the store may have extended the lease.
     ///
     /// [`ErrorKind::LeaseLost`]: crate::ErrorKind::LeaseLost
     /// [`ErrorKind::Unavailable`]: crate::ErrorKind::Unavailable
@@ -78,13 +84,13 @@ pub trait Lease: fmt::Debug + Send + Sync + 'static {
 
     /// Releases the lock.
     ///
-    /// - The release is idempotent, and removes only the entry of this holder. If another client has acquired the lock in the
-    ///   meantime, the release returns [`Release::AlreadyLost`].
-    /// - If a repeated release finds no entry, it returns `Released`, because the first release probably removed the entry. After the
-    ///   deadline, such a release returns `AlreadyLost` instead, because the lease may have expired (rule R4).
-    ///   [`ReleaseState`](crate::ReleaseState) implements this rule for you.
-    /// - The release returns no later than `answer_by`, even if the connection hangs (rule K1). If possible, the same request
-    ///   grants the lock to the next waiter.
+    /// - The release is idempotent, and removes only the entry of this holder. If another client has acquired the lock
+    ///   in the meantime, the release returns [`Release::AlreadyLost`].
+    /// - If a repeated release finds no entry, it returns `Released`, because the first release probably removed the
+    ///   entry. After the deadline, such a release returns `AlreadyLost` instead, because the lease may have expired
+    ///   (rule R4). [`ReleaseState`](crate::ReleaseState) implements this rule for you.
+    /// - The release returns no later than `answer_by`, even if the connection hangs (rule K1). If possible, the same
+    ///   request grants the lock to the next waiter.
     /// - The release does not wait for a renewal that hangs (rule K3).
     ///
     /// # Cancel safety
@@ -94,13 +100,13 @@ pub trait Lease: fmt::Debug + Send + Sync + 'static {
     /// Fails if the store could not be reached. Retry the release, or let the lease expire.
     async fn release(&self, answer_by: Moment) -> Result<Release>;
 
-    /// Ends an exclusive lease, but leaves the lock in the store for at least the TTL of `request`, with the label of `request`. The
-    /// lock stays even if this process exits. Returns `None` if the lease had already ended.
+    /// Ends an exclusive lease, but leaves the lock in the store for at least the TTL of `request`, with the label of
+    /// `request`. The lock stays even if this process exits. Returns `None` if the lease had already ended.
     ///
     /// - The lock is never free in between, and waiters keep their places.
     /// - A repeated call with the same request returns the same result.
-    /// - A late renewal or release of this lease does not affect the parked lock. A late request to acquire this lease has no effect,
-    ///   as after [`withdraw`](crate::LockBackend::withdraw) (rule P1).
+    /// - A late renewal or release of this lease does not affect the parked lock. A late request to acquire this lease
+    ///   has no effect, as after [`withdraw`](crate::LockBackend::withdraw) (rule P1).
     ///
     /// # Cancel safety
     /// Not cancel-safe.
@@ -121,8 +127,8 @@ pub enum Release {
     AlreadyLost,
 }
 
-/// The time at which a holder must treat a lease as expired: `sent + ttl - drift(ttl)` (rule V1). `sent` is the moment when the
-/// client sent the request.
+/// The time at which a holder must treat a lease as expired: `sent + ttl - drift(ttl)` (rule V1). `sent` is the moment
+/// when the client sent the request.
 pub fn valid_until(sent: Moment, ttl: Duration) -> Moment {
     sent + ttl.saturating_sub(drift(ttl))
 }
@@ -134,13 +140,14 @@ pub(crate) fn queue_ttl(ttl: Duration) -> Duration {
     ttl.min(MAX_QUEUE_TTL)
 }
 
-/// How long a renewal waits for the reply to one request, while further attempts begin (rule K1). Many drivers replace a dead connection
-/// only at this limit, so it ends before the third attempt.
+/// How long a renewal waits for the reply to one request, while further attempts begin (rule K1). Many drivers replace
+/// a dead connection only at this limit, so it ends before the third attempt.
 pub(crate) fn slowest_reply(ttl: Duration, op_timeout: Duration) -> Duration {
     op_timeout.min(ttl / 5 * 2)
 }
 
-/// Waits for a renewal until `answer_by`. It then goes on in the background, because a slow reply still counts (rule K1).
+/// Waits for a renewal until `answer_by`. It then goes on in the background, because a slow reply still counts (rule
+/// K1).
 pub(crate) async fn renew_by(clock: &Clock, answer_by: Moment, mut renewal: BoxFuture<Result<()>>) -> Result<()> {
     if let Some(renewed) = clock.timeout_at(answer_by, &mut renewal).await {
         return renewed;
@@ -176,13 +183,14 @@ impl Deadline {
         Self::with(at, Box::new([]))
     }
 
-    /// Creates a deadline for a lease that belongs to a session. The lease ends with the session, or earlier if the store ends
-    /// the lease.
+    /// Creates a deadline for a lease that belongs to a session. The lease ends with the session, or earlier if the
+    /// store ends the lease.
     pub fn in_session(session: &Deadline) -> Self {
         Self::with(Moment::MAX, Box::new([session.clone()]))
     }
 
-    /// Creates the deadline of a lock that needs two leases. It ends with either of them, and at `at` unless it is extended.
+    /// Creates the deadline of a lock that needs two leases. It ends with either of them, and at `at` unless it is
+    /// extended.
     pub(crate) fn joint(at: Moment, one: &Deadline, two: &Deadline) -> Self {
         Self::with(at, Box::new([one.clone(), two.clone()]))
     }
@@ -231,8 +239,8 @@ impl Deadline {
         self.0.others.iter().map(Self::at).fold(own, Moment::min)
     }
 
-    /// Moves the deadline to `to`, but never to an earlier moment. Returns `false` if the lease has already ended by `now`: a late
-    /// renewal must not revive it (rule V3).
+    /// Moves the deadline to `to`, but never to an earlier moment. Returns `false` if the lease has already ended by
+    /// `now`: a late renewal must not revive it (rule V3).
     pub fn extend(&self, now: Moment, to: Moment) -> bool {
         let extended = self.0.at.fetch_update(Ordering::AcqRel, Ordering::Acquire, |at| {
             (now.as_nanos() < at).then(|| at.max(to.as_nanos()))
@@ -249,8 +257,8 @@ impl Deadline {
         self.0.moved.notify_waiters();
     }
 
-    /// Marks the lease as lost. Call this method when the store no longer has a lease whose release has not begun. The cause is
-    /// [`LostCause::Revoked`] if `now` is before the deadline, and [`LostCause::Expired`] otherwise.
+    /// Marks the lease as lost. Call this method when the store no longer has a lease whose release has not begun. The
+    /// cause is [`LostCause::Revoked`] if `now` is before the deadline, and [`LostCause::Expired`] otherwise.
     pub fn mark_gone(&self, now: Moment) {
         if self.cause().is_none() {
             self.end(if now < self.at() { LostCause::Revoked } else { LostCause::Expired });

@@ -8,8 +8,8 @@
 //!
 //! `examples/short-backend` in the repository implements the last two traits on a real server.
 //!
-//! A [`Driver`] with a [`StoreTable`] gives the backend its URLs. [`input`] reads TLS settings, secrets and files. The `dlock-conformance`
-//! crate tests the backend. `docs/internals/BACKENDS.md` in the repository is the guide.
+//! A [`Driver`] with a [`StoreTable`] gives the backend its URLs. [`input`] reads TLS settings, secrets and files. The
+//! `dlock-conformance` crate tests the backend. `docs/internals/BACKENDS.md` in the repository is the guide.
 
 mod arc;
 pub(crate) mod cancel;
@@ -60,20 +60,21 @@ use std::time::Duration;
 
 /// A store in which dlock keeps locks.
 ///
-/// If your store has no built-in locks but supports compare-and-swap, implement [`RecordStore`](crate::record::RecordStore)
-/// instead. Otherwise, start from `examples/short-backend` in the repository, which `docs/internals/BACKENDS.md`
-/// explains.
+/// If your store has no built-in locks but supports compare-and-swap, implement
+/// [`RecordStore`](crate::record::RecordStore) instead. Otherwise, start from `examples/short-backend` in the
+/// repository, which `docs/internals/BACKENDS.md` explains.
 ///
-/// The conformance suite tests every requirement of this trait. `docs/internals/RULES.md` explains the numbered rules, such as rule E6.
+/// The conformance suite tests every requirement of this trait. `docs/internals/RULES.md` explains the numbered rules,
+/// such as rule E6.
 ///
-/// **These rules apply to calls that may change the store** (`try_acquire`, `acquire`, `withdraw`, `break_lock`, `adopt`, `prolong`,
-/// `prolong_at_least`, and a lease's `renew`, `release` and `park`):
+/// **These rules apply to calls that may change the store** (`try_acquire`, `acquire`, `withdraw`, `break_lock`,
+/// `adopt`, `prolong`, `prolong_at_least`, and a lease's `renew`, `release` and `park`):
 ///
 /// - `dlock-core` never drops the futures of these calls before they complete.
-/// - Each call has a time limit, even if the connection hangs. For `renew` and `release`, the limit is `answer_by`. For `break_lock`,
-///   it is 5 s. For all other calls, it is `op_timeout`.
-/// - If the connection hangs, the call fails with [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable). If the request may
-///   have been sent, the error has [`Effect::Unknown`].
+/// - Each call has a time limit, even if the connection hangs. For `renew` and `release`, the limit is `answer_by`. For
+///   `break_lock`, it is 5 s. For all other calls, it is `op_timeout`.
+/// - If the connection hangs, the call fails with [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable). If the
+///   request may have been sent, the error has [`Effect::Unknown`].
 ///
 /// **Calls that only read** must be cancel-safe, because `dlock-core` drops them after a timeout.
 ///
@@ -94,21 +95,22 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
 
     /// Tries to acquire the lock once, without waiting.
     ///
-    /// - If others hold the lock, the call returns [`Attempt::Held`] with the holders, and leaves no entry in the store.
-    ///   It does not change their leases. Each holder has its id, its token, and the fields of [`InspectFields`].
+    /// - If others hold the lock, the call returns [`Attempt::Held`] with the holders, and leaves no entry in the
+    ///   store. It does not change their leases. Each holder has its id, its token, and the fields of
+    ///   [`InspectFields`].
     /// - If [`Capabilities::fifo`] is `true`, the call does not overtake waiters.
     /// - Keys that differ in any byte identify different locks.
-    /// - Two requests with the same holder id return the same lease. After an error with
-    ///   [`Effect::Unknown`], `dlock-core` repeats the call or calls [`withdraw`](LockBackend::withdraw).
-    ///   A repeated request may return a later deadline only if it also extends the lease in the store.
+    /// - Two requests with the same holder id return the same lease. After an error with [`Effect::Unknown`],
+    ///   `dlock-core` repeats the call or calls [`withdraw`](LockBackend::withdraw). A repeated request may return a
+    ///   later deadline only if it also extends the lease in the store.
     ///
     /// # Cancel safety
     /// Not cancel-safe.
     ///
     /// # Errors
     /// Fails if the store could not be reached. Also fails if a permit meets another mode: see
-    /// [`Mode::agrees_with`](crate::Mode::agrees_with). If the limits of permits differ, the smallest one among the holders and the
-    /// request counts. A backend that can't do that refuses the request in the same way.
+    /// [`Mode::agrees_with`](crate::Mode::agrees_with). If the limits of permits differ, the smallest one among the
+    /// holders and the request counts. A backend that can't do that refuses the request in the same way.
     async fn try_acquire(&self, request: &Request) -> Result<Attempt>;
 
     /// Waits until the lock is granted or the request's [`cancel`](Request::cancel) fires.
@@ -123,22 +125,24 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     /// **With a queue**, all of the following applies. The first three points also apply without one.
     ///
     /// - The waiter notices a free lock immediately, or within the poll interval that [`Capabilities::wake`] declares.
-    /// - If [`Capabilities::fifo`] is `true`, waiters get the lock in order of arrival. Otherwise, every client must still have an
-    ///   equal chance of getting a released lock. A backend must not prefer the waiters of its own client.
+    /// - If [`Capabilities::fifo`] is `true`, waiters get the lock in order of arrival. Otherwise, every client must
+    ///   still have an equal chance of getting a released lock. A backend must not prefer the waiters of its own
+    ///   client.
     /// - The returned lease's deadline is never later than its expiry in the store (rule E6).
     /// - The backend calls [`Request::report_queued`] each time the store confirms the queue entry.
-    /// - When `cancel` fires, the backend removes the queue entry and returns [`Attempt::Held`] within `op_timeout`. If the store
-    ///   grants the lock before the backend has removed the entry, the backend may return [`Attempt::Acquired`]. `dlock-core`
-    ///   then releases the lease if no task needs it.
-    /// - Without a session, a queue entry expires after the request's TTL or 15 s, whichever is shorter. The waiter refreshes it (rule E5).
-    /// - A crashed client sends no notification. A waiter must therefore also query the store whenever a lease or a queue entry ahead
-    ///   of it expires.
+    /// - When `cancel` fires, the backend removes the queue entry and returns [`Attempt::Held`] within `op_timeout`. If
+    ///   the store grants the lock before the backend has removed the entry, the backend may return
+    ///   [`Attempt::Acquired`]. `dlock-core` then releases the lease if no task needs it.
+    /// - Without a session, a queue entry expires after the request's TTL or 15 s, whichever is shorter. The waiter
+    ///   refreshes it (rule E5).
+    /// - A crashed client sends no notification. A waiter must therefore also query the store whenever a lease or a
+    ///   queue entry ahead of it expires.
     /// - When a waiter leaves the queue, the waiters behind it get the lock unless a holder blocks them.
-    /// - After a retryable error, `dlock-core` calls `acquire` again with the same request. The backend then finds the queue
-    ///   entry by its holder id. If the entry is gone and [`Request::was_queued`] is `true`, the backend calls
+    /// - After a retryable error, `dlock-core` calls `acquire` again with the same request. The backend then finds the
+    ///   queue entry by its holder id. If the entry is gone and [`Request::was_queued`] is `true`, the backend calls
     ///   [`Request::restart_with_new_id`] and then rejoins the queue (rule R2).
-    /// - After a call to [`withdraw`](LockBackend::withdraw), `dlock-core` never calls `acquire` for the same holder id again
-    ///   (rule R1).
+    /// - After a call to [`withdraw`](LockBackend::withdraw), `dlock-core` never calls `acquire` for the same holder id
+    ///   again (rule R1).
     ///
     /// # Cancel safety
     /// Not cancel-safe.
@@ -149,8 +153,9 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
 
     /// Removes the queue entry or lease that the request created in the store. The call is idempotent.
     ///
-    /// An earlier request for the same acquisition may reach the store after this call. Such a request must have no effect (rule R3).
-    /// The store must ignore such requests for at least one TTL, whether or not `withdraw` found an entry.
+    /// An earlier request for the same acquisition may reach the store after this call. Such a request must have no
+    /// effect (rule R3). The store must ignore such requests for at least one TTL, whether or not `withdraw` found
+    /// an entry.
     ///
     /// # Cancel safety
     /// Not cancel-safe.
@@ -174,13 +179,14 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     /// - A lock that is held throughout the listing appears exactly once.
     /// - The prefix is matched literally, without wildcards.
     /// - The time that the caller spends on an item counts towards no time limit.
-    /// - If the data of a lock can't be decoded, the stream returns an error for this lock, and continues with the next one.
+    /// - If the data of a lock can't be decoded, the stream returns an error for this lock, and continues with the next
+    ///   one.
     fn list(&self, prefix: &str) -> BoxStream<'static, Result<LockInfo>>;
 
     /// Removes a holder or waiter from the lock, even one that is not a dlock client.
     ///
-    /// - The old holder notices the loss at its next renewal, if not sooner. A delayed acquire request from this holder must not
-    ///   restore the lease, even if it arrives 16 s later (rule R3).
+    /// - The old holder notices the loss at its next renewal, if not sooner. A delayed acquire request from this holder
+    ///   must not restore the lease, even if it arrives 16 s later (rule R3).
     /// - If the lock has no holder or waiter with this id, the call returns `false` and changes nothing.
     ///
     /// # Cancel safety
@@ -190,17 +196,20 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     /// Fails if the store could not be reached.
     async fn break_lock(&self, key: &LockKey, holder: &HolderId) -> Result<bool>;
 
-    /// Whether the backend implements [`Lease::park`], [`adopt`](LockBackend::adopt) and [`prolong`](LockBackend::prolong).
+    /// Whether the backend implements [`Lease::park`], [`adopt`](LockBackend::adopt) and
+    /// [`prolong`](LockBackend::prolong).
     fn can_park(&self) -> bool {
         false
     }
 
-    /// The longest time for which [`Lease::park`] can keep a lock. dlock never asks for more. The default is the longest TTL.
+    /// The longest time for which [`Lease::park`] can keep a lock. dlock never asks for more. The default is the
+    /// longest TTL.
     fn longest_parking(&self) -> Duration {
         self.capabilities().ttl.max
     }
 
-    /// Takes over a parked lock, with the TTL and the label of `request`. Returns `None` if the lock has ended or was adopted.
+    /// Takes over a parked lock, with the TTL and the label of `request`. Returns `None` if the lock has ended or was
+    /// adopted.
     ///
     /// - The lock is never free in between, and waiters keep their places.
     /// - The lease's token is larger than `parked.token`.
@@ -217,8 +226,8 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
         Err(parked::cannot_park())
     }
 
-    /// Keeps a parked lock for the TTL of `request` from now, under the same [`Parked`]. Returns `false` if the lock has ended or was
-    /// adopted.
+    /// Keeps a parked lock for the TTL of `request` from now, under the same [`Parked`]. Returns `false` if the lock
+    /// has ended or was adopted.
     ///
     /// # Cancel safety
     /// Not cancel-safe.
@@ -229,13 +238,15 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
         Err(parked::cannot_park())
     }
 
-    /// Like [`prolong`](LockBackend::prolong), but a lock that has more time than the TTL of `request` keeps that time. A step under a
-    /// ticket calls this method, and then treats the lock as held for that TTL (rule P6).
+    /// Like [`prolong`](LockBackend::prolong), but a lock that has more time than the TTL of `request` keeps that time.
+    /// A step under a ticket calls this method, and then treats the lock as held for that TTL (rule P6).
     ///
     /// - The call does not undo a `prolong` that runs at the same time.
-    /// - If a request of `park`, `prolong` or `adopt` was sent before this call and arrives after it, the lock still lasts for that TTL.
+    /// - If a request of `park`, `prolong` or `adopt` was sent before this call and arrives after it, the lock still
+    ///   lasts for that TTL.
     ///
-    /// The default calls `inspect` and then `prolong`. That is two steps, so replace it if your store can do both in one.
+    /// The default calls `inspect` and then `prolong`. That is two steps, so replace it if your store can do both in
+    /// one.
     ///
     /// # Cancel safety
     /// Not cancel-safe.
@@ -255,8 +266,8 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
         None
     }
 
-    /// Reads the store's version, and the settings that can weaken locks, for `dlock doctor`. The call changes nothing. If the user
-    /// may not read a setting, report it with [`Diagnosis::unknown`] instead of failing.
+    /// Reads the store's version, and the settings that can weaken locks, for `dlock doctor`. The call changes nothing.
+    /// If the user may not read a setting, report it with [`Diagnosis::unknown`] instead of failing.
     ///
     /// # Cancel safety
     /// Cancel-safe.
@@ -267,14 +278,15 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
         Ok(Diagnosis::default())
     }
 
-    /// Closes connections and sessions. The call is idempotent. Before this call, `dlock-core` releases the client's leases.
+    /// Closes connections and sessions. The call is idempotent. Before this call, `dlock-core` releases the client's
+    /// leases.
     ///
     /// # Errors
     /// Fails if a session could not be closed. The session then stays open until its TTL expires.
     async fn close(&self) -> Result<()>;
 
-    /// Returns a file descriptor for child processes to inherit. The store treats this process as alive while any process has the
-    /// descriptor open. `None` if the store does not detect dead processes.
+    /// Returns a file descriptor for child processes to inherit. The store treats this process as alive while any
+    /// process has the descriptor open. `None` if the store does not detect dead processes.
     ///
     /// `dlock run` passes the descriptor to the command that it runs.
     #[cfg(unix)]

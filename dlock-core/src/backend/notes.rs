@@ -8,12 +8,14 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// Keeps [`Note`]s. A backend declares this ability with [`LockBackend::notes`](super::LockBackend::notes).
 ///
-/// 1. Notes and locks are separate. No lock has an effect on a note, whatever its key, and no listing of locks shows a note.
+/// 1. Notes and locks are separate. No lock has an effect on a note, whatever its key, and no listing of locks shows a
+///    note.
 /// 2. A note never expires. It outlives its client, and every clean-up of idle records.
-/// 3. Names that differ in any byte identify different notes. A name begins with the client's prefix, as a key does, so the rights for
-///    the locks under a prefix should also cover its notes.
+/// 3. Names that differ in any byte identify different notes. A name begins with the client's prefix, as a key does, so
+///    the rights for the locks under a prefix should also cover its notes.
 ///
-/// dlock never removes a note, and never writes an earlier text again. So a late request finds another text, and has no effect (rule N1).
+/// dlock never removes a note, and never writes an earlier text again. So a late request finds another text, and has no
+/// effect (rule N1).
 ///
 /// The methods need no time limit. dlock drops a future that takes too long, and later calls must still work.
 #[async_trait]
@@ -21,17 +23,20 @@ pub trait NoteStore: Send + Sync {
     /// Reads a note. The result reflects every confirmed write. The call creates nothing.
     ///
     /// # Errors
-    /// Fails if the store could not be reached, or with [`Corrupt`](crate::ErrorKind::Corrupt) if other data is in the note's place.
+    /// Fails if the store could not be reached, or with [`Corrupt`](crate::ErrorKind::Corrupt) if other data is in the
+    /// note's place.
     async fn read_note(&self, name: &LockKey) -> Result<Option<Note>>;
 
-    /// Writes `text` if the note is still `expected`, in one atomic step. `expected` comes from [`read_note`](Self::read_note), and `None`
-    /// expects that there is no note. Returns `false` if the note differs, and nothing was written.
+    /// Writes `text` if the note is still `expected`, in one atomic step. `expected` comes from
+    /// [`read_note`](Self::read_note), and `None` expects that there is no note. Returns `false` if the note
+    /// differs, and nothing was written.
     ///
     /// # Errors
     /// [`Effect::Unknown`](crate::Effect::Unknown) if the text may have been written. Don't repeat such a write.
     async fn swap_note(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<bool>;
 
-    /// Lists the name and the text of each note whose name begins with `prefix`, once, in any order. No character is a wildcard.
+    /// Lists the name and the text of each note whose name begins with `prefix`, once, in any order. No character is a
+    /// wildcard.
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>>;
 }
 

@@ -6,7 +6,8 @@ use crate::{Deadline, HolderId, Moment};
 use std::sync::{Arc, Mutex};
 use tokio::sync::Notify;
 
-/// Wakes the waiters of one process, which then ask the store whether they hold the lock. All clones wake the same waiters.
+/// Wakes the waiters of one process, which then ask the store whether they hold the lock. All clones wake the same
+/// waiters.
 #[derive(Clone, Debug, Default)]
 pub struct WaiterNotifier {
     waiters: Arc<Mutex<FastMap<HolderId, Arc<Notify>>>>,

@@ -2,8 +2,8 @@
 
 use crate::{Capabilities, Error, ErrorKind, FencingToken, HolderId, HolderInfo, LockInfo, Result, Ttl};
 
-/// Names a lock that [`Lease::park`](crate::Lease::park) has left in the store. No other parked lock or lease of the key ever has both
-/// the same holder id and the same token.
+/// Names a lock that [`Lease::park`](crate::Lease::park) has left in the store. No other parked lock or lease of the
+/// key ever has both the same holder id and the same token.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct Parked {
@@ -24,7 +24,8 @@ impl Parked {
         lock.holders.into_iter().find(|holder| holder.id == self.holder && holder.token == Some(self.token))
     }
 
-    /// The longer of `least` and the time that `lock` shows for this parked lock. `None` if it has ended or was adopted.
+    /// The longer of `least` and the time that `lock` shows for this parked lock. `None` if it has ended or was
+    /// adopted.
     pub(crate) fn at_least(&self, least: Ttl, lock: LockInfo, capabilities: &Capabilities) -> Result<Option<Ttl>> {
         let Some(holder) = self.holder_in(lock) else { return Ok(None) };
         let Some(remaining) = holder.remaining else {

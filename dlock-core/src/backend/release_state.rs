@@ -18,15 +18,16 @@ enum ReleaseProgress {
 }
 
 impl ReleaseState {
-    /// Returns `true` until the first release is sent. If an unreleased lease disappears from the store, the lock was lost.
+    /// Returns `true` until the first release is sent. If an unreleased lease disappears from the store, the lock was
+    /// lost.
     pub fn is_held(&self) -> bool {
         *locked(&self.0) == ReleaseProgress::Held
     }
 
     /// Releases the lease. `remove` deletes the lease from the store, and returns whether the store still had it.
     ///
-    /// If a repeated release finds no lease, it returns `Released`, because the first release probably removed the lease. After
-    /// the lease's deadline, it returns `AlreadyLost`, because the lease may have expired.
+    /// If a repeated release finds no lease, it returns `Released`, because the first release probably removed the
+    /// lease. After the lease's deadline, it returns `AlreadyLost`, because the lease may have expired.
     ///
     /// # Cancel safety
     /// Not cancel-safe.

@@ -2,26 +2,26 @@
 
 use crate::Mode;
 
-/// Whether a queue entry holds the lock or waits for it. Stores such as etcd and ZooKeeper represent a lock as a queue of
-/// entries.
+/// Whether a queue entry holds the lock or waits for it. Stores such as etcd and ZooKeeper represent a lock as a queue
+/// of entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
     /// The entry holds the lock.
     Holds,
-    /// The entry waits for an earlier entry, whose index is `behind`. When the earlier entry disappears, the waiter reads the
-    /// queue again. If the lock has N permits, the waiter watches the N entries before its own (rule Q2).
+    /// The entry waits for an earlier entry, whose index is `behind`. When the earlier entry disappears, the waiter
+    /// reads the queue again. If the lock has N permits, the waiter watches the N entries before its own (rule Q2).
     Waits {
         /// The index of the nearest earlier entry that blocks this entry.
         behind: usize,
     },
-    /// The entry's mode can't be combined with the mode of an earlier entry: see [`Mode::agrees_with`]. The value is the earlier
-    /// entry's mode.
+    /// The entry's mode can't be combined with the mode of an earlier entry: see [`Mode::agrees_with`]. The value is
+    /// the earlier entry's mode.
     Disagrees(Mode),
 }
 
 impl Standing {
-    /// Determines whether the entry at `index` holds the lock. `queue` contains the modes of all entries in order of arrival. Use
-    /// [`Mode::Exclusive`] for entries created by non-dlock clients.
+    /// Determines whether the entry at `index` holds the lock. `queue` contains the modes of all entries in order of
+    /// arrival. Use [`Mode::Exclusive`] for entries created by non-dlock clients.
     ///
     /// Permits with different limits disagree here. [`Queue`](crate::session::Queue) lets them wait for each other.
     ///

@@ -126,7 +126,8 @@ impl AllGuard {
         self.held.clone()
     }
 
-    /// Waits until one lock is no longer held, but no longer than `limit`. Returns the cause, or `None` if all are still held.
+    /// Waits until one lock is no longer held, but no longer than `limit`. Returns the cause, or `None` if all are
+    /// still held.
     pub fn wait_until_lost(&self, limit: Duration) -> Option<LostCause> {
         let known = |_| self.held.iter().find_map(|(_, held)| held.lost_cause());
         wait_until_lost(&self.runtime, self.held.lost(), limit).unwrap_or_else(known)

@@ -55,7 +55,8 @@ impl Election {
         Ok(Leadership { guard: LockGuard::new(leadership.0), _term: leadership.1 })
     }
 
-    /// Campaigns, runs `body`, and resigns. If the lease was lost before `body` returned, the candidate campaigns again.
+    /// Campaigns, runs `body`, and resigns. If the lease was lost before `body` returned, the candidate campaigns
+    /// again.
     ///
     /// Nothing can stop `body`, so it must return as soon as [`Held::is_valid`] is `false`.
     ///

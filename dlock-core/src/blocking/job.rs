@@ -110,10 +110,11 @@ impl Job {
         Ok(begun.ran().map_or_else(|skipped| skipped, |guard| JobOutcome::Ran(JobGuard(guard))))
     }
 
-    /// Runs the job whenever it is due, until the client is closed: see [`crate::Job::spawn`]. Each run has a thread of its own.
+    /// Runs the job whenever it is due, until the client is closed: see [`crate::Job::spawn`]. Each run has a thread of
+    /// its own.
     ///
-    /// Nothing can stop `work` if the lock is lost, so it should call [`Held::check`] between its steps. This replica starts no further run
-    /// until `work` returns.
+    /// Nothing can stop `work` if the lock is lost, so it should call [`Held::check`] between its steps. This replica
+    /// starts no further run until `work` returns.
     ///
     /// # Errors
     /// The same errors as [`crate::Job::spawn`].
@@ -194,7 +195,8 @@ impl Job {
     }
 }
 
-/// A run that has begun: see [`crate::JobGuard`]. Dropping this value records the run as cancelled, and waits for the store's answer.
+/// A run that has begun: see [`crate::JobGuard`]. Dropping this value records the run as cancelled, and waits for the
+/// store's answer.
 #[derive(Debug)]
 #[must_use = "call `succeed` or `fail`; dropping the guard cancels the run"]
 #[non_exhaustive]
@@ -259,7 +261,8 @@ pub struct SpawnedJob {
 }
 
 impl SpawnedJob {
-    /// Lets the present run finish and records it, and starts no further run on this replica. The work itself must not call it.
+    /// Lets the present run finish and records it, and starts no further run on this replica. The work itself must not
+    /// call it.
     ///
     /// # Errors
     /// The same errors as [`crate::SpawnedJob::stop`].

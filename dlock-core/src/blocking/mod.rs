@@ -1,7 +1,8 @@
 //! Locks for programs without an async runtime.
 //!
-//! A blocking client runs on a thread of its own, which renews its locks whatever the program's threads do. The types have the same
-//! methods as the async ones, except for a candidate in the background. For that, use [`Locks::as_async`].
+//! A blocking client runs on a thread of its own, which renews its locks whatever the program's threads do. The types
+//! have the same methods as the async ones, except for a candidate in the background. For that, use
+//! [`Locks::as_async`].
 //!
 //! ```
 //! # use dlock_core as dlocks;
@@ -42,8 +43,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tracing::Instrument;
 
-/// Runs a future on the client's runtime, and blocks this thread until it ends. The thread needs no executor, so it may also belong to
-/// some other runtime.
+/// Runs a future on the client's runtime, and blocks this thread until it ends. The thread needs no executor, so it may
+/// also belong to some other runtime.
 fn block_on<T: Send + 'static>(
     runtime: &ClientRuntime,
     future: impl Future<Output = Result<T>> + Send + 'static,
@@ -105,7 +106,8 @@ pub struct Locks(crate::Locks);
 
 impl Locks {
     /// Creates a client with the default settings, for a backend that needs no runtime to be created, such as
-    /// [`Memory`](crate::memory::Memory). For other settings, see [`LocksBuilder::build_blocking`](crate::LocksBuilder::build_blocking).
+    /// [`Memory`](crate::memory::Memory). For other settings, see
+    /// [`LocksBuilder::build_blocking`](crate::LocksBuilder::build_blocking).
     ///
     /// # Errors
     /// Fails if the client's thread can't be started.
@@ -263,8 +265,8 @@ impl Lock {
     /// Nothing can stop `body` if the lock is lost, so it should call [`Held::check`] between its steps.
     ///
     /// # Errors
-    /// The same errors as [`acquire`](Self::acquire), and [`LeaseLost`](crate::ErrorKind::LeaseLost) if the lock was lost before `body`
-    /// returned.
+    /// The same errors as [`acquire`](Self::acquire), and [`LeaseLost`](crate::ErrorKind::LeaseLost) if the lock was
+    /// lost before `body` returned.
     pub fn run<T>(&self, body: impl FnOnce(Held) -> T) -> Result<T> {
         self.acquire()?.run(body).unless_lost()
     }
@@ -300,7 +302,8 @@ impl IntoLock for Lock {
     }
 }
 
-/// Holds a lock: see [`crate::LockGuard`]. Dropping the guard releases the lock, and waits up to `op_timeout` for the store's answer.
+/// Holds a lock: see [`crate::LockGuard`]. Dropping the guard releases the lock, and waits up to `op_timeout` for the
+/// store's answer.
 #[must_use = "dropping the guard releases the lock"]
 pub struct LockGuard {
     held: Held,
@@ -318,7 +321,8 @@ impl LockGuard {
         self.held.clone()
     }
 
-    /// Waits until the lock is no longer held, but no longer than `limit`. Returns the cause, or `None` if the lock is still held.
+    /// Waits until the lock is no longer held, but no longer than `limit`. Returns the cause, or `None` if the lock is
+    /// still held.
     pub fn wait_until_lost(&self, limit: Duration) -> Option<LostCause> {
         wait_until_lost(self.held.runtime(), self.held.lost(), limit).unwrap_or_else(|_| self.held.lost_cause())
     }

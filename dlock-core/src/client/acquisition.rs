@@ -17,7 +17,8 @@ pub(super) struct Acquisition<'a, F> {
     pub(super) request: &'a Request,
     pub(super) metrics: ClientMetrics,
     pub(super) margin: Duration,
-    /// Whether the tasks have already waited for an earlier lease. Their time limit is then `outage` instead of `op_timeout`.
+    /// Whether the tasks have already waited for an earlier lease. Their time limit is then `outage` instead of
+    /// `op_timeout`.
     pub(super) was_waiting: bool,
     /// See [`QueueSettings::is_for_adopter`](super::queue::QueueSettings::is_for_adopter).
     pub(super) is_for_adopter: bool,
@@ -126,8 +127,8 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
         None
     }
 
-    /// Reports the previous attempt's error at `limit`, unless the request has joined the store's queue by then. The present attempt
-    /// has a time limit of its own, which ends later.
+    /// Reports the previous attempt's error at `limit`, unless the request has joined the store's queue by then. The
+    /// present attempt has a time limit of its own, which ends later.
     async fn fail_at(&self, limit: Moment, last_error: Option<Error>) -> Infallible {
         if let Some(error) = last_error {
             self.store.clock.sleep_until(limit).await;
@@ -190,8 +191,8 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
         AttemptEnd { answer, was_confirmed, slot_limit: slot.map(|slot| slot.answer_by) }
     }
 
-    /// After a wait, a lease lasts only as long as its queue entry did (rule E6). If the margin would leave too little of that time for
-    /// a renewal, the lease is renewed before a task gets it.
+    /// After a wait, a lease lasts only as long as its queue entry did (rule E6). If the margin would leave too little
+    /// of that time for a renewal, the lease is renewed before a task gets it.
     async fn extend_for_margin(&self, lease: &dyn Lease) {
         let Self { store, request, margin, .. } = *self;
         if margin.is_zero() || store.backend.capabilities().lifetime == Lifetime::Session {

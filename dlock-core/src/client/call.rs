@@ -145,7 +145,8 @@ impl<T: Send + 'static> Drop for Call<T> {
     }
 }
 
-/// Declares a public future that wraps a [`Call`]. It is a struct, because nested `async fn`s would store their arguments twice.
+/// Declares a public future that wraps a [`Call`]. It is a struct, because nested `async fn`s would store their
+/// arguments twice.
 macro_rules! public_call {
     ($(#[$docs:meta])* $name:ident -> $output:ty) => {
         $(#[$docs])*

@@ -38,7 +38,8 @@ impl HoldRef {
     }
 }
 
-/// Owns a hold. Dropping the claim gives the hold back. It is a single pointer, because each hand-over moves it many times.
+/// Owns a hold. Dropping the claim gives the hold back. It is a single pointer, because each hand-over moves it many
+/// times.
 pub(crate) struct Claim {
     pub(crate) shared: Arc<HoldRef>,
 }
@@ -106,9 +107,11 @@ impl Drop for Claim {
     }
 }
 
-/// Ends a hold. Every guard ends here, whether it is released, dropped, made a ticket for the time `ticket`, or ended by `close`.
+/// Ends a hold. Every guard ends here, whether it is released, dropped, made a ticket for the time `ticket`, or ended
+/// by `close`.
 ///
-/// Returns the cause if the hold was already over, and what the caller must do in the store unless another task uses the lease.
+/// Returns the cause if the hold was already over, and what the caller must do in the store unless another task uses
+/// the lease.
 pub(super) fn end_hold(
     queue: &Arc<LocalQueue>,
     hold: &Arc<Hold>,

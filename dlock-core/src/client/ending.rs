@@ -26,8 +26,8 @@ pub(super) enum Parking {
     Ticket(Request),
 }
 
-/// A lock that must stay until the end of its `at_least`. If this value is dropped before that is settled, it logs a warning. So the
-/// warning also appears if the runtime shuts down first.
+/// A lock that must stay until the end of its `at_least`. If this value is dropped before that is settled, it logs a
+/// warning. So the warning also appears if the runtime shuts down first.
 pub(super) struct FinishedJob {
     request: Request,
     token: FencingToken,
@@ -83,8 +83,8 @@ impl Ending {
         }
     }
 
-    /// The store no longer has the lease. Returns an error if the lease may have ended during the hold. After the deadline, an expiry
-    /// explains it, and the hold was over by then (rule K4).
+    /// The store no longer has the lease. Returns an error if the lease may have ended during the hold. After the
+    /// deadline, an expiry explains it, and the hold was over by then (rule K4).
     fn loss(&self, store: &Store) -> Option<Error> {
         let deadline = self.granted.lease.deadline();
         let now = store.clock.now();

@@ -49,7 +49,8 @@ impl Entries {
         self.room.available_permits() == 0
     }
 
-    /// When others were last in the way of an entry. A request that waits for room has no other news of the store (rule T6).
+    /// When others were last in the way of an entry. A request that waits for room has no other news of the store (rule
+    /// T6).
     pub(super) fn blocked_until(&self, now: Moment) -> Option<Moment> {
         let blocked = locked(&self.blocked);
         if blocked.count > 0 { Some(now) } else { blocked.until }

@@ -62,7 +62,8 @@ pub(crate) enum HoldState {
     Offered { until: Moment },
     /// The task holds the lock while the lease is valid, but not beyond `until`, which is the end of `max_hold`.
     Held { until: Moment },
-    /// The lock was lost at `at`. With a margin or `max_hold`, the lease lasts until `stop_by`, so that the task has time to stop.
+    /// The lock was lost at `at`. With a margin or `max_hold`, the lease lasts until `stop_by`, so that the task has
+    /// time to stop.
     Lost { cause: LostCause, at: Moment, stop_by: Moment },
     /// The task has given the lock back or never took it, or the client was closed.
     Released,
@@ -108,7 +109,8 @@ impl Hold {
         Some(Moment::from_nanos(self.kept_until.load(Ordering::Acquire))).filter(|until| now < *until)
     }
 
-    /// The state at the moment `now`. The answer is remembered, so that a late renewal can't revive a lost lock (rule V3).
+    /// The state at the moment `now`. The answer is remembered, so that a late renewal can't revive a lost lock (rule
+    /// V3).
     pub(crate) fn state(&self, now: Moment) -> HoldState {
         self.change(now, |state| state)
     }

@@ -47,12 +47,14 @@ impl HoldTimes {
         Self(Mutex::new(LruCache::new(KINDS)))
     }
 
-    /// Learns from a hold that has ended. Every release comes here, so it rather loses a sample than waits for another thread.
+    /// Learns from a hold that has ended. Every release comes here, so it rather loses a sample than waits for another
+    /// thread.
     pub(crate) fn record(&self, kind: HoldKind, held: Duration) {
         let Ok(mut kinds) = self.0.try_lock() else { return };
         let Usual { samples, time } = kinds.get_or_insert_mut(kind, Usual::default);
         let held = held.max(SHORTEST);
-        // The usual time rises quickly and falls slowly, so that it stays near the longer holds. One stuck hold raises it only a little.
+        // The usual time rises quickly and falls slowly, so that it stays near the longer holds. One stuck hold raises
+        // it only a little.
         *time = match held > *time {
             _ if *samples < LEAST_SAMPLES => held.max(*time),
             true => *time + (held.min(*time * FACTOR) - *time) / 4,
@@ -61,7 +63,8 @@ impl HoldTimes {
         *samples = samples.saturating_add(1);
     }
 
-    /// How long a hold of this kind usually lasts at most, and after how long it is stuck. `None` if too few holds have ended.
+    /// How long a hold of this kind usually lasts at most, and after how long it is stuck. `None` if too few holds have
+    /// ended.
     pub(crate) fn usual_and_limit(&self, kind: HoldKind) -> Option<(Duration, Duration)> {
         let usual = locked(&self.0).get(&kind).filter(|usual| usual.samples >= LEAST_SAMPLES)?.time;
         Some((usual, usual * FACTOR))

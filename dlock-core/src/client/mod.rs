@@ -219,7 +219,8 @@ impl Client {
             store.status.closed.set();
             store.closing.fire();
             let store = &store;
-            // A job keeps its lock until its outcome is recorded, and an adopter keeps the steps out until the store has answered (rules N2 and P6).
+            // A job keeps its lock until its outcome is recorded, and an adopter keeps the steps out until the store
+            // has answered (rules N2 and P6).
             store.before_close.close();
             if store.runtime().check().is_ok() {
                 store.before_close.wait().await;

@@ -21,9 +21,11 @@ pub(crate) struct Scopes {
     /// The newest read of each lock, and when it was sent. A read that still waits for its slot is newer than every
     /// moment.
     reads: Mutex<FastMap<LockKey, SharedRead>>,
-    /// The announced waits, each with its key and its scope. The store does not show those that wait in the client (rule T5).
+    /// The announced waits, each with its key and its scope. The store does not show those that wait in the client
+    /// (rule T5).
     pub(crate) announced: Mutex<BTreeSet<(String, u64)>>,
-    /// The keys of the cycles that scopes of this client have just ended, and until when a new scope stays away from them (rule S3).
+    /// The keys of the cycles that scopes of this client have just ended, and until when a new scope stays away from
+    /// them (rule S3).
     pub(crate) settling: Mutex<FastMap<String, Moment>>,
 }
 
@@ -52,7 +54,8 @@ impl Seen {
 }
 
 impl Scopes {
-    /// Returns the answer to a read that was sent at `not_before` or later. It runs on the client's runtime, because others wait for it.
+    /// Returns the answer to a read that was sent at `not_before` or later. It runs on the client's runtime, because
+    /// others wait for it.
     pub(crate) fn read(
         &self,
         store: &Arc<Store>,

@@ -31,8 +31,8 @@ impl LocalQueue {
         Ok(WaitingTask { queue: self, since, task: Some(task), reply, stalled })
     }
 
-    /// Begins a request in the calling task. The client's runtime waits for the answer, because the program may stop polling this task,
-    /// or block its thread (rule T4).
+    /// Begins a request in the calling task. The client's runtime waits for the answer, because the program may stop
+    /// polling this task, or block its thread (rule T4).
     fn send_at_once(self: &Arc<Self>, wanted: Wanted) {
         let runtime = self.store.runtime();
         let mut request = self.run_request(wanted);

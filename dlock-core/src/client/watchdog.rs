@@ -21,8 +21,8 @@ struct Watched<T> {
     timer: Option<Timer>,
 }
 
-/// Runs an attempt that holds locks before its caller has them. If the task is woken but does not poll for a second, the attempt is
-/// dropped, which releases those locks, and the result is `None` (rule T4).
+/// Runs an attempt that holds locks before its caller has them. If the task is woken but does not poll for a second,
+/// the attempt is dropped, which releases those locks, and the result is `None` (rule T4).
 pub(crate) async fn while_polled<T: 'static>(
     store: &Store,
     attempt: impl Future<Output = T> + Send + 'static,

@@ -5,8 +5,9 @@ use crate::{LockBackend, Locks, LocksBuilder, Result, StoreUrl};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A client's settings as read from a configuration file. Write a plain URL, or a table in which only `url` is required. The other
-/// settings override the URL parameters with the same names. Write durations as text, such as `30s`, or as a number of seconds.
+/// A client's settings as read from a configuration file. Write a plain URL, or a table in which only `url` is
+/// required. The other settings override the URL parameters with the same names. Write durations as text, such as
+/// `30s`, or as a number of seconds.
 ///
 /// ```
 /// # use dlock_core as dlocks;
@@ -39,8 +40,8 @@ pub struct Config {
     pub label: Option<String>,
     /// Whether the client and its connections run on a thread of their own: see [`LocksBuilder::own_thread`].
     pub own_thread: Option<bool>,
-    /// Whether the client connects only when it is first used, so that a service can start while the store is down. Until it is
-    /// connected, each call tries to connect, and returns the error if that fails.
+    /// Whether the client connects only when it is first used, so that a service can start while the store is down.
+    /// Until it is connected, each call tries to connect, and returns the error if that fails.
     pub lazy: Option<bool>,
     /// Has no effect.
     #[doc(hidden)]
@@ -90,8 +91,8 @@ impl Config {
         Ok(())
     }
 
-    /// The `op_timeout` parameter of a URL, or the default. The `connect` function of a [`Driver`](crate::Driver) must return
-    /// within this time.
+    /// The `op_timeout` parameter of a URL, or the default. The `connect` function of a [`Driver`](crate::Driver) must
+    /// return within this time.
     ///
     /// # Errors
     /// [`ErrorKind::InvalidConfig`](crate::ErrorKind::InvalidConfig) if the value of the URL parameter is invalid.

@@ -41,8 +41,8 @@ struct Table {
 
 impl<'de> Deserialize<'de> for Config {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        // Under `#[serde(flatten)]`, only a request for a struct leaves out the application's other keys. serde shows that case only
-        // in the deserializer's type.
+        // Under `#[serde(flatten)]`, only a request for a struct leaves out the application's other keys. serde shows
+        // that case only in the deserializer's type.
         let is_flattened = std::any::type_name::<D>().contains("FlatMapDeserializer");
         if is_flattened || !deserializer.is_human_readable() {
             return Table::deserialize(deserializer);

@@ -53,8 +53,8 @@ impl Driver {
         self.table
     }
 
-    /// Creates a driver for the URLs that a table describes. `connect` must return within the URL's `op_timeout`, and must create
-    /// nothing if the URL [is read-only](StoreUrl::is_read_only).
+    /// Creates a driver for the URLs that a table describes. `connect` must return within the URL's `op_timeout`, and
+    /// must create nothing if the URL [is read-only](StoreUrl::is_read_only).
     pub fn from_table(
         table: &'static StoreTable,
         connect: impl Fn(StoreUrl) -> BoxFuture<'static, Result<Arc<dyn LockBackend>>> + Send + Sync + 'static,
@@ -64,8 +64,8 @@ impl Driver {
         driver
     }
 
-    /// Like [`from_table`](Self::from_table), with only the lower-case `schemes` and the names of the `parameters`. Messages hide the
-    /// values of these parameters.
+    /// Like [`from_table`](Self::from_table), with only the lower-case `schemes` and the names of the `parameters`.
+    /// Messages hide the values of these parameters.
     pub fn new(
         name: &'static str,
         schemes: &'static [&'static str],
@@ -88,8 +88,8 @@ impl Driver {
         }
     }
 
-    /// Adds a function that prepares the store, for example by creating a table. The function returns a message that describes
-    /// what it did. If the store is already prepared, the function must have no effect.
+    /// Adds a function that prepares the store, for example by creating a table. The function returns a message that
+    /// describes what it did. If the store is already prepared, the function must have no effect.
     #[must_use]
     pub fn with_init(
         mut self,
@@ -99,7 +99,8 @@ impl Driver {
         self
     }
 
-    /// Accepts the login as the parameters `user` and `password`, and accepts `password_file`: see [`StoreUrl::secret`].
+    /// Accepts the login as the parameters `user` and `password`, and accepts `password_file`: see
+    /// [`StoreUrl::secret`].
     #[must_use]
     pub fn with_login(mut self) -> Self {
         self.has_login = true;
@@ -107,32 +108,35 @@ impl Driver {
         self.with_aliases(LOGIN_ALIASES)
     }
 
-    /// Accepts other names for parameters. Each pair is the other name and the driver's own. An own name that is missing from
-    /// the driver's `parameters` is accepted too, but no message suggests it.
+    /// Accepts other names for parameters. Each pair is the other name and the driver's own. An own name that is
+    /// missing from the driver's `parameters` is accepted too, but no message suggests it.
     #[must_use]
     pub fn with_aliases(mut self, aliases: &[(&'static str, &'static str)]) -> Self {
         self.aliases.extend(aliases);
         self
     }
 
-    /// Accepts and ignores other clients' parameters. List only parameters that affect neither which lock is used nor security.
+    /// Accepts and ignores other clients' parameters. List only parameters that affect neither which lock is used nor
+    /// security.
     #[must_use]
     pub fn with_ignored(mut self, names: &[&'static str]) -> Self {
         self.ignored.extend(names);
         self
     }
 
-    /// Refuses other clients' parameters that the driver can't honour. Each pair is a name, and advice that ends with what to do.
+    /// Refuses other clients' parameters that the driver can't honour. Each pair is a name, and advice that ends with
+    /// what to do.
     #[must_use]
     pub fn with_refused(mut self, refused: &[(&'static str, &'static str)]) -> Self {
         self.refused.extend(refused);
         self
     }
 
-    /// Makes [`translate`](Self::translate) refuse these parameters, unless the URL comes from a [`Registry`](crate::Registry).
+    /// Makes [`translate`](Self::translate) refuse these parameters, unless the URL comes from a
+    /// [`Registry`](crate::Registry).
     ///
-    /// A backend's own `connect` function usually ignores unknown parameters. If a later version of it obeyed a parameter that selects
-    /// the locks, old and new clients with the same URL would not exclude each other.
+    /// A backend's own `connect` function usually ignores unknown parameters. If a later version of it obeyed a
+    /// parameter that selects the locks, old and new clients with the same URL would not exclude each other.
     #[must_use]
     pub fn with_registry_only(mut self, names: &[&'static str]) -> Self {
         self.registry_only.extend(names);
@@ -141,8 +145,9 @@ impl Driver {
 
     /// Declares that the scheme `secure` is `plain` with TLS, and that its default port is `port`.
     ///
-    /// The driver then accepts other clients' names for `ca`, `cert`, `key` and `domain`, and refuses every TLS setting that would have
-    /// no effect. If a connection fails because the URL has the wrong one of the two schemes, the error says so.
+    /// The driver then accepts other clients' names for `ca`, `cert`, `key` and `domain`, and refuses every TLS setting
+    /// that would have no effect. If a connection fails because the URL has the wrong one of the two schemes, the
+    /// error says so.
     #[must_use]
     pub fn with_tls(mut self, plain: &'static str, secure: &'static str, port: u16) -> Self {
         self.tls.push(TlsSchemes { plain, secure, port });
@@ -155,26 +160,29 @@ impl Driver {
         self.with_aliases(TLS_ALIASES)
     }
 
-    /// Replaces other clients' names in a URL by the driver's own, and removes ignored parameters. Unknown parameters are kept.
+    /// Replaces other clients' names in a URL by the driver's own, and removes ignored parameters. Unknown parameters
+    /// are kept.
     ///
-    /// A [`Registry`](crate::Registry) does this before it connects. A backend that can also connect without a registry calls this
-    /// method first. Translating a URL again changes nothing. The method logs a warning for each parameter that should select the
-    /// locks, but has no effect without a registry.
+    /// A [`Registry`](crate::Registry) does this before it connects. A backend that can also connect without a registry
+    /// calls this method first. Translating a URL again changes nothing. The method logs a warning for each
+    /// parameter that should select the locks, but has no effect without a registry.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the driver refuses a parameter, or if two parts of the URL disagree.
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the driver refuses a parameter, or if two parts of the URL
+    /// disagree.
     pub fn translate(&self, url: &StoreUrl) -> Result<StoreUrl> {
         if url.stores.is_some() || url.param(TOKEN_OFFSET).is_some() {
             return Err(Error::invalid_config(
-                "the backend's own function can't use a move URL or the parameter token_offset; connect with dlocks::connect",
+                "the backend's own function can't use a move URL or the parameter token_offset; connect with \
+                 dlocks::connect",
             ));
         }
         let translated = self.translate_for_registry(url)?;
         for name in translated.param_names().filter(|_| !url.spelling.is_translated) {
             if self.registry_only.contains(&name) {
                 return Err(Error::invalid_config(format!(
-                    "the parameter {name} selects the locks, but older clients that connect through the backend's own function ignore \
-                     it; remove it, or connect with dlocks::connect"
+                    "the parameter {name} selects the locks, but older clients that connect through the backend's own \
+                     function ignore it; remove it, or connect with dlocks::connect"
                 )));
             }
             let selecting = self.table.iter().flat_map(|table| table.parameters).filter(|own| own.selects_locks);
@@ -270,7 +278,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Runs `connect` or `init`. An error gets the backend's name, the operation, the hosts and, if possible, a clearer cause.
+    /// Runs `connect` or `init`. An error gets the backend's name, the operation, the hosts and, if possible, a clearer
+    /// cause.
     pub(super) async fn call<T>(&self, operation: &'static str, url: &StoreUrl, call: &Call<T>) -> Result<T> {
         let limit = Config::op_timeout_of(url).unwrap_or(LocksBuilder::OP_TIMEOUT);
         let pipes = read_pipes(url, Clock::system().now() + limit).await?;
@@ -345,8 +354,8 @@ pub(super) async fn read_pipes(url: &StoreUrl, answer_by: Moment) -> Result<Vec<
 pub(super) fn warn_of_ignored_prefix(url: &StoreUrl) {
     if url.param("prefix").is_some_and(|prefix| !prefix.is_empty()) {
         tracing::warn!(
-            "a backend ignores the URL's parameter prefix, so it does not exclude the clients that obey it; connect with \
-             dlocks::connect, or move the prefix from the URL to LocksBuilder::prefix"
+            "a backend ignores the URL's parameter prefix, so it does not exclude the clients that obey it; connect \
+             with dlocks::connect, or move the prefix from the URL to LocksBuilder::prefix"
         );
     }
 }

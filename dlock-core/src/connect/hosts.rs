@@ -37,8 +37,9 @@ pub async fn first_success<T, E, F: Future<Output = Result<T, E>>>(
     }
 }
 
-/// Decides whether a client leaves its `present` host for one of the `others`. Each future sends a read that only a healthy member of the
-/// cluster can answer. Returns the first success of `others`, unless the present host answers within twice that time.
+/// Decides whether a client leaves its `present` host for one of the `others`. Each future sends a read that only a
+/// healthy member of the cluster can answer. Returns the first success of `others`, unless the present host answers
+/// within twice that time.
 ///
 /// So a client stays if the whole cluster is slow or has no leader, where a new connection would only add load.
 ///

@@ -29,8 +29,8 @@ impl Default for Registry {
 }
 
 impl Registry {
-    /// Creates a registry with only the in-memory backend. All clients in this process with the URL `memory:` share one store. A
-    /// URL such as `memory:name` selects a separate store.
+    /// Creates a registry with only the in-memory backend. All clients in this process with the URL `memory:` share one
+    /// store. A URL such as `memory:name` selects a separate store.
     pub fn new() -> Self {
         static MEMORY: StoreTable = StoreTable::new("memory", &["memory"], PathKind::Folder);
         let memory = Driver::from_table(&MEMORY, |url| {
@@ -59,11 +59,12 @@ impl Registry {
         self
     }
 
-    /// Parses a URL with the help of the drivers' tables. Unlike with [`str::parse`], the URL then shows its store's harmless
-    /// parameters, and errors have the stores' hints.
+    /// Parses a URL with the help of the drivers' tables. Unlike with [`str::parse`], the URL then shows its store's
+    /// harmless parameters, and errors have the stores' hints.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidConfig`] if the URL is invalid. Unknown schemes and parameters are refused only when a client connects.
+    /// [`ErrorKind::InvalidConfig`] if the URL is invalid. Unknown schemes and parameters are refused only when a
+    /// client connects.
     pub fn parse(&self, url: &str) -> Result<StoreUrl> {
         self.described(StoreUrl::parse(url, &self.tables())?)
     }
@@ -161,7 +162,8 @@ impl Registry {
         &self.drivers
     }
 
-    /// Connects to a store without creating a client. The client's parameters have no effect, so `prefix` causes a warning.
+    /// Connects to a store without creating a client. The client's parameters have no effect, so `prefix` causes a
+    /// warning.
     ///
     /// # Cancel safety
     /// Cancel-safe.
@@ -188,7 +190,8 @@ impl Registry {
         Ok(OffsetBackend::wrap(backend, offset))
     }
 
-    /// Waits for the pipes that a URL names, with another limit than `op_timeout`. The next connection gets their content.
+    /// Waits for the pipes that a URL names, with another limit than `op_timeout`. The next connection gets their
+    /// content.
     #[doc(hidden)]
     pub async fn read_pipes(&self, url: &StoreUrl, answer_by: Moment) -> Result<()> {
         for store in url.stores_of_move().map_or_else(|| vec![url.clone()], Vec::from) {
@@ -205,8 +208,8 @@ impl Registry {
         }
     }
 
-    /// Prepares a store as `dlock init` does, for example by creating a table. Returns a message describing what was done, or
-    /// `None` if the store needs no preparation.
+    /// Prepares a store as `dlock init` does, for example by creating a table. Returns a message describing what was
+    /// done, or `None` if the store needs no preparation.
     ///
     /// # Cancel safety
     /// If the future is dropped, the setup of the store may be incomplete. Call `init` again.

@@ -7,28 +7,28 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// A number that is larger than the token of every earlier lease on the same key.
 ///
-/// Send the token to the protected resource with every read and write. The resource must reject every token that is smaller than
-/// the largest token it has seen. This blocks late writes from a holder whose lease has expired.
+/// Send the token to the protected resource with every read and write. The resource must reject every token that is
+/// smaller than the largest token it has seen. This blocks late writes from a holder whose lease has expired.
 ///
-/// Reads need the token too. When a new holder reads, the resource learns the new token. From then on, the resource rejects late writes
-/// from earlier holders. `dlocks::manual::protect_data` has a pattern for each kind of store.
+/// Reads need the token too. When a new holder reads, the resource learns the new token. From then on, the resource
+/// rejects late writes from earlier holders. `dlocks::manual::protect_data` has a pattern for each kind of store.
 ///
-/// Compare tokens only if they come from the same key in the same store. [`StoreMove`](crate::StoreMove) keeps them growing when locks
-/// move to another store.
+/// Compare tokens only if they come from the same key in the same store. [`StoreMove`](crate::StoreMove) keeps them
+/// growing when locks move to another store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct FencingToken(pub u64);
 
 impl FencingToken {
     /// Converts a store revision to a fencing token. Each revision corresponds to 1,024 consecutive tokens, and this
-    /// method returns the first one. A lease gets the whole range, so that every task using the lease can have its own token.
-    /// Revisions below 2^43 result in tokens below 2^53, which JSON numbers can represent exactly.
+    /// method returns the first one. A lease gets the whole range, so that every task using the lease can have its own
+    /// token. Revisions below 2^43 result in tokens below 2^53, which JSON numbers can represent exactly.
     pub fn from_revision(revision: u64) -> Self {
         Self(revision.saturating_mul(Self::PER_REVISION))
     }
 
-    /// Returns the last of the 1,024 tokens that correspond to one revision. `self` must be the first of these tokens, as returned by
-    /// [`from_revision`](Self::from_revision).
+    /// Returns the last of the 1,024 tokens that correspond to one revision. `self` must be the first of these tokens,
+    /// as returned by [`from_revision`](Self::from_revision).
     #[must_use]
     pub fn last_of_revision(self) -> Self {
         Self(self.0.saturating_add(Self::PER_REVISION - 1))
@@ -60,8 +60,9 @@ impl fmt::Display for FencingToken {
 
 /// Rejects stale tokens for a resource in this process. The gate admits a token unless it has seen a larger one.
 ///
-/// Before every read and write of the resource, call [`admit`](Gate::admit) or [`admit_shared`](Gate::admit_shared). Hold a mutex from
-/// that call until the read or write is done, so that no later holder can use the resource in between.
+/// Before every read and write of the resource, call [`admit`](Gate::admit) or [`admit_shared`](Gate::admit_shared).
+/// Hold a mutex from that call until the read or write is done, so that no later holder can use the resource in
+/// between.
 ///
 /// ```
 /// # use dlock_core as dlocks;
@@ -86,7 +87,8 @@ impl fmt::Display for FencingToken {
 pub struct Gate {
     /// The largest token seen so far from an exclusive holder.
     highest: AtomicU64,
-    /// The gate rejects exclusive holders with tokens below this number. Admitting a shared holder can raise the number.
+    /// The gate rejects exclusive holders with tokens below this number. Admitting a shared holder can raise the
+    /// number.
     least: AtomicU64,
 }
 
@@ -111,15 +113,16 @@ impl Gate {
     /// # Errors
     /// [`StaleToken`] if the gate has already admitted a newer holder.
     pub fn admit(&self, token: FencingToken) -> Result<(), StaleToken> {
-        // Write `highest` before reading `least`. If `admit_shared` runs at the same time, at least one of the two calls sees the
-        // other's update.
+        // Write `highest` before reading `least`. If `admit_shared` runs at the same time, at least one of the two
+        // calls sees the other's update.
         let highest = self.highest.fetch_max(token.0, Ordering::SeqCst);
         let highest = highest.max(self.least.load(Ordering::SeqCst));
         if highest > token.0 { Err(StaleToken { token, highest: FencingToken(highest) }) } else { Ok(()) }
     }
 
-    /// Admits the holder of a shared lock or of a permit. `floor` is the [`fence_floor`](crate::Held::fence_floor) of the holder's
-    /// lock. After this call, the gate rejects every exclusive holder whose token is `floor` or smaller.
+    /// Admits the holder of a shared lock or of a permit. `floor` is the [`fence_floor`](crate::Held::fence_floor) of
+    /// the holder's lock. After this call, the gate rejects every exclusive holder whose token is `floor` or
+    /// smaller.
     ///
     /// # Errors
     /// [`StaleToken`] if the gate has already admitted a newer exclusive holder.
@@ -193,8 +196,8 @@ mod tests {
         let gate = Gate::new();
         let token = FencingToken;
         gate.admit(token(5)).unwrap();
-        // The last writer's token is 5, so the fence floor of later readers is 5. If the store no longer knows the writer's token,
-        // the readers get a larger fence floor, such as 9.
+        // The last writer's token is 5, so the fence floor of later readers is 5. If the store no longer knows the
+        // writer's token, the readers get a larger fence floor, such as 9.
         for floor in [5, 5, 9] {
             gate.admit_shared(token(floor)).unwrap();
             gate.admit_shared(token(5)).unwrap();

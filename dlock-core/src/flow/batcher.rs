@@ -30,13 +30,14 @@ pub trait Batchable<S>: Sized + Send + 'static {
     /// The request's time limit.
     fn answer_by(&self) -> Moment;
 
-    /// The request also waits until the batch in flight is this old, unless enough requests for a whole batch have gathered.
+    /// The request also waits until the batch in flight is this old, unless enough requests for a whole batch have
+    /// gathered.
     fn batch_hangs_after(&self) -> Duration {
         Duration::ZERO
     }
 
-    /// Returns the replies in the order of the requests, no later than the latest time limit. The future is dropped when all callers
-    /// have left.
+    /// Returns the replies in the order of the requests, no later than the latest time limit. The future is dropped
+    /// when all callers have left.
     fn send(store: &S, requests: Vec<Self>) -> impl Future<Output = Vec<Result<Self::Reply>>> + Send;
 }
 
@@ -115,7 +116,8 @@ impl<S: Send + Sync + 'static, R: Batchable<S>> Batcher<S, R> {
         self.0.slots.available_permits() == 0
     }
 
-    /// Until when a request with this [`batch_hangs_after`](Batchable::batch_hangs_after) waits for the batch in flight.
+    /// Until when a request with this [`batch_hangs_after`](Batchable::batch_hangs_after) waits for the batch in
+    /// flight.
     pub(crate) fn hangs_at(&self, hangs_after: Duration) -> Moment {
         let waiting = locked(&self.0.waiting);
         if self.is_busy() && waiting.requests.len() < (self.0.size)(&self.0.store) {
@@ -269,7 +271,8 @@ impl<S: Send + Sync + 'static, R: Batchable<S>> BatcherState<S, R> {
     }
 }
 
-/// Lets other tasks run. Unlike [`tokio::task::yield_now`], this also works if the caller blocks a tokio thread with another executor.
+/// Lets other tasks run. Unlike [`tokio::task::yield_now`], this also works if the caller blocks a tokio thread with
+/// another executor.
 pub(crate) async fn yield_once() {
     let mut has_yielded = false;
     poll_fn(|context| {

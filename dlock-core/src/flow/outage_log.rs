@@ -7,7 +7,8 @@ use std::time::Duration;
 
 const SUMMARY_EVERY: Duration = Duration::from_secs(60);
 
-/// A failure this soon after the last one continues its outage, whatever has succeeded in between. One key may fail while others work.
+/// A failure this soon after the last one continues its outage, whatever has succeeded in between. One key may fail
+/// while others work.
 const SAME_OUTAGE: Duration = Duration::from_secs(15);
 
 /// Only for failures after which the client tries again. Each loss has a warning of its own.
@@ -30,7 +31,8 @@ struct Outage {
 }
 
 impl OutageLog {
-    /// Counts a failure of an `activity`, such as "renewal". Returns whether it is the outage's first of its kind, which the caller logs.
+    /// Counts a failure of an `activity`, such as "renewal". Returns whether it is the outage's first of its kind,
+    /// which the caller logs.
     pub(crate) fn count_failure(&self, activity: &'static str, error: &Error, now: Moment) -> bool {
         let mut newest = locked(&self.newest);
         if !self.is_failing.swap(true, Ordering::Relaxed) {

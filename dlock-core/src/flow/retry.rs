@@ -3,10 +3,10 @@
 //! The answer depends on the error, on the call's limit, and on what is at [`Stake`]. There are three categories of
 //! errors:
 //!
-//! - An **outage** is `Unavailable` or `Unexpected`. Gateways report their own outages with codes that no backend knows.
-//!   A backend can also mark an error of another kind as [passing](Error::passing).
-//! - A **refusal** is an answer that looks final, such as a missing right. Stores also give such answers by mistake, or during
-//!   maintenance, and no list of their codes is complete.
+//! - An **outage** is `Unavailable` or `Unexpected`. Gateways report their own outages with codes that no backend
+//!   knows. A backend can also mark an error of another kind as [passing](Error::passing).
+//! - A **refusal** is an answer that looks final, such as a missing right. Stores also give such answers by mistake, or
+//!   during maintenance, and no list of their codes is complete.
 //! - A **loss** says that the lease is gone, or that a newer run has begun.
 //!
 //! | stake | after an outage | after a refusal | after a loss |
@@ -19,11 +19,11 @@
 //! | `Background` | until the limit | until the limit, but for 3 s once `close` waits | gives up |
 //! | `Duty` | until the limit | until the limit | until the limit |
 //!
-//! Every call gives up after `Closed`. If the store has never served the client, a refusal is final for all that a caller or `close`
-//! waits for. So a wrong password fails at once.
+//! Every call gives up after `Closed`. If the store has never served the client, a refusal is final for all that a
+//! caller or `close` waits for. So a wrong password fails at once.
 //!
-//! Renewals and keep-alives don't ask this type. They go on after every error until the lease has ended, and their pauses shrink with the
-//! time that the lease has left (rule K1).
+//! Renewals and keep-alives don't ask this type. They go on after every error until the lease has ended, and their
+//! pauses shrink with the time that the lease has left (rule K1).
 
 use super::status::ClientStatus;
 use crate::time::backoff::{LONGEST_PAUSE, pause_after};
@@ -41,8 +41,8 @@ const REQUESTS_PER_TRY: u32 = 8;
 /// How many leases may end before their caller receives them.
 pub(crate) const MAX_EXPIRED: usize = 3;
 
-/// How often a connection is tried if the store does not say that the failure is temporary. The address may be wrong, and the user
-/// should not have to wait for that message.
+/// How often a connection is tried if the store does not say that the failure is temporary. The address may be wrong,
+/// and the user should not have to wait for that message.
 pub(crate) const QUICK_TRIES: usize = 3;
 
 /// What a call loses if it gives up.
@@ -220,7 +220,8 @@ impl<'a> Retry<'a> {
         }
     }
 
-    /// Counts a lease that has ended before its caller received it. Returns whether the caller asks for another one at once.
+    /// Counts a lease that has ended before its caller received it. Returns whether the caller asks for another one at
+    /// once.
     pub(crate) fn count_early_loss(&mut self) -> bool {
         self.strikes += 1;
         self.strikes < MAX_EXPIRED
@@ -254,7 +255,8 @@ impl<'a> Retry<'a> {
         }
     }
 
-    /// Whether the try that ends now has lasted too long for requests that fail. A job's try includes its wait for the lock.
+    /// Whether the try that ends now has lasted too long for requests that fail. A job's try includes its wait for the
+    /// lock.
     fn has_waited_in_queue(&self, now: Moment) -> bool {
         let (OutageLimit::After(outage), Some(client)) = (self.outage, self.client) else { return false };
         now.since(self.next_try) > outage.max(client.op_timeout * REQUESTS_PER_TRY)

@@ -9,7 +9,8 @@ pub(crate) fn with_urgency<F: Future>(is_urgent: bool, requests: F) -> impl Futu
     IS_URGENT.scope(is_urgent, requests)
 }
 
-/// No API. Whether the present call of a [`RecordStore`](crate::record::RecordStore) serves a renewal. Ask before you spawn a task.
+/// No API. Whether the present call of a [`RecordStore`](crate::record::RecordStore) serves a renewal. Ask before you
+/// spawn a task.
 pub fn is_urgent() -> bool {
     IS_URGENT.try_with(|is_urgent| *is_urgent).unwrap_or(false)
 }

@@ -30,7 +30,8 @@ impl Job {
         self.locks.0.store.calls.call(announce).await
     }
 
-    /// Announces the schedule again if the store has lost it. That makes only an owed time due, so it does not undo `forget`.
+    /// Announces the schedule again if the store has lost it. That makes only an owed time due, so it does not undo
+    /// `forget`.
     pub(super) async fn check_plan(&self, check: Check) -> Result<bool> {
         let Some(period) = self.schedule.as_ref().or(self.period.as_ref()) else { return Ok(false) };
         let times = Some(period.to_text(millis_at(self.locks.clock().wall())));

@@ -1,4 +1,5 @@
-//! How often the work may start for one period or id, and how long the replicas pause in between (rules N5 and N7). It does no I/O.
+//! How often the work may start for one period or id, and how long the replicas pause in between (rules N5 and N7). It
+//! does no I/O.
 
 use crate::RunState;
 use crate::types::ledger::{Millis, Run, Tally, millis};

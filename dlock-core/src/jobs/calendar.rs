@@ -83,7 +83,8 @@ impl Unit {
     }
 }
 
-/// The full hour that comes `later` hours after the last one. Clocks that change by half an hour make one period longer.
+/// The full hour that comes `later` hours after the last one. Clocks that change by half an hour make one period
+/// longer.
 fn full_hour(time: &ZonedDateTime, later: i64) -> Result<i64, jiff::Error> {
     let past = |millis: i64| {
         let offset = Timestamp::from_millisecond(millis)?.to_zoned_datetime(time.time_zone().clone()).offset();

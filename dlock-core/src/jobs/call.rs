@@ -130,7 +130,8 @@ impl JobCall {
         done.public()
     }
 
-    /// Whether this job's periods have about this length, either now or at that time. Days and months differ by less than a quarter.
+    /// Whether this job's periods have about this length, either now or at that time. Days and months differ by less
+    /// than a quarter.
     fn has_periods_like(&self, other: Span) -> bool {
         let is_alike = |own: Span| own.length().abs_diff(other.length()) <= other.length() / 4;
         self.span().is_some_and(is_alike)
@@ -141,7 +142,8 @@ impl JobCall {
         let what = if self.span().is_some() { "period" } else { "id" };
         let state = if last.state == RunState::Running { RunState::NeverEnded } else { last.state };
         let message = format!(
-            "the job has no attempt left for this {what} ({used} used; the last one, by {:?}: {state}); retry or force it to run again",
+            "the job has no attempt left for this {what} ({used} used; the last one, by {:?}: {state}); retry or \
+             force it to run again",
             last.label.as_deref().unwrap_or_default()
         );
         self.notes.store.in_context(Error::new(ErrorKind::OutOfAttempts, message), "begin", &self.notes.name)

@@ -1,4 +1,5 @@
-//! What only the calls of `dlock run` need. A scheduler starts the command again at each time, and nobody reads its outcome.
+//! What only the calls of `dlock run` need. A scheduler starts the command again at each time, and nobody reads its
+//! outcome.
 
 use super::call::{JobCall, Skip};
 use super::outlook;

@@ -64,18 +64,21 @@ pub struct Retired {
     pub is_paused: bool,
 }
 
-/// Whether a name, with its prefix, is of the kind that `dlock cron` gives to lines. The store knows nothing else about a job's caller.
+/// Whether a name, with its prefix, is of the kind that `dlock cron` gives to lines. The store knows nothing else about
+/// a job's caller.
 pub(super) fn is_line_key(name: &str) -> bool {
     name.starts_with("cron/") || name.contains("/cron/")
 }
 
-/// Makes a spawned job a line of a crontab. Without `attempts`, a failure is final for its time. A failure after `stop` stays a failure.
+/// Makes a spawned job a line of a crontab. Without `attempts`, a failure is final for its time. A failure after `stop`
+/// stays a failure.
 pub fn crontab_line(mut job: Job, options: LineOptions) -> Job {
     job.caller = Caller::CrontabLine(options);
     job
 }
 
-/// The present time, if a replica that was spawned at `since` would start it or stand by for it, and its last run has not failed.
+/// The present time, if a replica that was spawned at `since` would start it or stand by for it, and its last run has
+/// not failed.
 pub async fn open_time(job: &Job, since: SystemTime) -> Result<Option<OpenTime>> {
     let call = job.spawned_call(job.replica(millis_at(since)))?;
     let Some(period) = call.span() else { return Ok(None) };

@@ -16,7 +16,8 @@ use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// A run that has begun: see [`Job::begin`](crate::Job::begin). Dropping this value records the run as cancelled, in the background.
+/// A run that has begun: see [`Job::begin`](crate::Job::begin). Dropping this value records the run as cancelled, in
+/// the background.
 #[must_use = "call `succeed` or `fail`; dropping the guard cancels the run"]
 #[non_exhaustive]
 pub struct JobGuard {
@@ -100,7 +101,8 @@ impl JobGuard {
             Ok(Decision::Write(Decided::Begin(Box::new(beginning))))
         };
         let begin = || async {
-            // A standby has read the orders before its wait, and must not take over a run that was paused and broken since.
+            // A standby has read the orders before its wait, and must not take over a run that was paused and broken
+            // since.
             let orders = if call.rules.is_forced { Orders::default() } else { notes.try_read_orders().await? };
             notes.try_change(|ledger| decide(ledger, &orders)).await
         };
@@ -172,7 +174,8 @@ impl JobGuard {
         self.open.as_mut().and_then(|open| Some((open.lock.take()?, open.max_hold)))
     }
 
-    /// Call this when the work or the user gets the guard. From then on, the run uses an attempt however it ends (rule N5).
+    /// Call this when the work or the user gets the guard. From then on, the run uses an attempt however it ends (rule
+    /// N5).
     pub(crate) fn start(&mut self) {
         if let Some(open) = &mut self.open {
             open.began = Some(self.held.clock().now());
@@ -199,8 +202,9 @@ impl JobGuard {
         self.held.clone()
     }
 
-    /// Records that the work is done, and releases the lock. If the store is away, the call keeps trying until the lease ends. After
-    /// that, or after a few seconds of refusals, it fails, and the client goes on trying until it is closed.
+    /// Records that the work is done, and releases the lock. If the store is away, the call keeps trying until the
+    /// lease ends. After that, or after a few seconds of refusals, it fails, and the client goes on trying until it
+    /// is closed.
     ///
     /// # Cancel safety
     /// Cancel-safe: the call is completed in the background.
@@ -213,8 +217,8 @@ impl JobGuard {
         self.end(RunState::Succeeded, "")
     }
 
-    /// Records that the work has failed, and releases the lock. The history shows the first 128 bytes of `detail` to everyone who
-    /// can read the store.
+    /// Records that the work has failed, and releases the lock. The history shows the first 128 bytes of `detail` to
+    /// everyone who can read the store.
     ///
     /// # Cancel safety
     /// Cancel-safe: the call is completed in the background.
@@ -310,7 +314,8 @@ impl JobGuard {
 }
 
 impl OpenRun {
-    /// Keeps trying, and keeps the lock, until the lease ends. A success is recorded even later, until a newer run begins (rule N2).
+    /// Keeps trying, and keeps the lock, until the lease ends. A success is recorded even later, until a newer run
+    /// begins (rule N2).
     async fn record_later(mut self: Box<Self>, error: Error, lease_end: Moment, mut unrecorded: Unrecorded) {
         let store = self.notes.store.clone();
         let mut recorded = store.retry(Stake::Background, lease_end).resume(error, || self.record()).await;
@@ -332,7 +337,8 @@ impl OpenRun {
 
     async fn record(&self) -> Result<()> {
         let change = self.notes.try_change(|ledger| {
-            // Also if the end is there already: only a confirmed write is in all replicas, and in both stores of a move.
+            // Also if the end is there already: only a confirmed write is in all replicas, and in both stores of a
+            // move.
             if ledger.end(&self.run) {
                 Ok(Decision::Write(()))
             } else if self.run.state == RunState::Succeeded {

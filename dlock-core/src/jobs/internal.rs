@@ -37,8 +37,8 @@ pub fn zone_name(period: &Period) -> Option<String> {
     period.zone_name()
 }
 
-/// Makes the calls of a job those of `dlock run`, under the holders `outer` of the commands around it. The history sets no limit below
-/// `shortest_max_hold`.
+/// Makes the calls of a job those of `dlock run`, under the holders `outer` of the commands around it. The history sets
+/// no limit below `shortest_max_hold`.
 pub fn as_command(mut job: Job, outer: Vec<HolderId>, shortest_max_hold: Duration) -> Job {
     job.caller = Caller::Command { outer };
     if let Some(shortest) = &mut job.max_hold_from_history {
@@ -57,7 +57,8 @@ pub async fn retire(job: &Job) -> Result<()> {
     crontab::retire(job).await.map(drop)
 }
 
-/// Takes the lock out of a run, so that the caller releases it after the run's end. Also returns the limit that the history has set.
+/// Takes the lock out of a run, so that the caller releases it after the run's end. Also returns the limit that the
+/// history has set.
 pub fn take_lock(guard: &mut JobGuard) -> Option<(LockGuard, Option<Duration>)> {
     guard.take_lock()
 }
@@ -72,8 +73,8 @@ pub fn not_started(guard: &mut JobGuard) {
     guard.take_back_start();
 }
 
-/// Like [`Job::spawn`], for work that can't be dropped, such as a thread. The task runs on the client's runtime, and awaits the work
-/// even after the lock is lost.
+/// Like [`Job::spawn`], for work that can't be dropped, such as a thread. The task runs on the client's runtime, and
+/// awaits the work even after the lock is lost.
 pub fn spawn_uninterrupted<F, Fut, E>(job: &Job, work: F) -> Result<SpawnedJob>
 where
     F: FnMut(Held) -> Fut + Send + 'static,

@@ -26,8 +26,9 @@ use std::time::{Duration, SystemTime};
 use tracing::Instrument;
 
 impl Locks {
-    /// Returns the job with this key, or with this exclusive [`Lock`] and its settings. The store records each run, so that the work
-    /// succeeds once per period or id, however many machines start it. With [`spawn`](Job::spawn), the job also starts itself.
+    /// Returns the job with this key, or with this exclusive [`Lock`] and its settings. The store records each run, so
+    /// that the work succeeds once per period or id, however many machines start it. With [`spawn`](Job::spawn),
+    /// the job also starts itself.
     ///
     /// A crash between the work and its record repeats the work. So does a store that loses its data.
     ///
@@ -63,8 +64,9 @@ impl Locks {
 
 /// Work whose runs the store records: see [`Locks::job`]. Without a period or an id, each call runs it.
 ///
-/// The history has the last 20 runs, or fewer if long labels and ids fill its 8 kB. The attempts of up to 32 further ids stay while they
-/// fit. Even a [forgotten](Self::forget) job leaves up to 2 kB in the store, so don't create a job per request.
+/// The history has the last 20 runs, or fewer if long labels and ids fill its 8 kB. The attempts of up to 32 further
+/// ids stay while they fit. Even a [forgotten](Self::forget) job leaves up to 2 kB in the store, so don't create a job
+/// per request.
 #[derive(Clone, Debug)]
 #[must_use = "a `Job` does nothing until you run it"]
 #[non_exhaustive]
@@ -103,8 +105,8 @@ pub enum JobOutcome<T> {
     Ran(T),
     /// This earlier run has done the work.
     AlreadyDone(JobRun),
-    /// Another caller holds the job's lock, and may still fail. A caller that [waits](Job::wait) never gets this. Neither does
-    /// a caller with an id while the job runs for another id: that caller waits for its turn.
+    /// Another caller holds the job's lock, and may still fail. A caller that [waits](Job::wait) never gets this.
+    /// Neither does a caller with an id while the job runs for another id: that caller waits for its turn.
     RunningElsewhere(LockInfo),
 }
 
@@ -135,14 +137,14 @@ impl Job {
     /// A job remembers the last this many ids that have succeeded. An older id runs again.
     pub const REMEMBERED_IDS: usize = ledger::REMEMBERED_IDS;
 
-    /// Makes the work due at these times: those of a cron schedule, or the beginnings of another [`Period`]. Use it with
-    /// [`spawn`](Self::spawn). The work finds its time in [`Held::scheduled_at`].
+    /// Makes the work due at these times: those of a cron schedule, or the beginnings of another [`Period`]. Use it
+    /// with [`spawn`](Self::spawn). The work finds its time in [`Held::scheduled_at`].
     ///
-    /// - A time is due only if the job had this schedule then, so a new job waits for its first time. If no replica was running at
-    ///   the last time, that time is made up for.
-    /// - A changed schedule repeats nothing: a success under the old one counts for the nearest time of the new one, unless that is
-    ///   over half of the old period later. If the change drops a time, the work runs at that time once more, or the time is reported as
-    ///   missed.
+    /// - A time is due only if the job had this schedule then, so a new job waits for its first time. If no replica was
+    ///   running at the last time, that time is made up for.
+    /// - A changed schedule repeats nothing: a success under the old one counts for the nearest time of the new one,
+    ///   unless that is over half of the old period later. If the change drops a time, the work runs at that time once
+    ///   more, or the time is reported as missed.
     /// - Runs from [`once_per`](Self::once_per) or `dlock run` count too, so a fleet can switch one machine at a time.
     ///
     /// A call of [`run`](Self::run) or [`begin`](Self::begin) counts for the last scheduled time, as with `once_per`.
@@ -151,23 +153,25 @@ impl Job {
         self
     }
 
-    /// Runs the work unless it has succeeded in the present [`Period`] or in a later one. The caller's wall clock selects the period.
-    /// The work finds the period's beginning in [`Held::scheduled_at`].
+    /// Runs the work unless it has succeeded in the present [`Period`] or in a later one. The caller's wall clock
+    /// selects the period. The work finds the period's beginning in [`Held::scheduled_at`].
     ///
-    /// A success from a clock that is far ahead makes all callers skip the job. They log a warning, and the job becomes overdue until you
-    /// [forget](Self::forget) it.
+    /// A success from a clock that is far ahead makes all callers skip the job. They log a warning, and the job becomes
+    /// overdue until you [forget](Self::forget) it.
     ///
-    /// For work at a time of day, use [`schedule`](Self::schedule): a new job with `once_per` runs at once. With either, you can change the
-    /// period one machine at a time. A caller warns if it skips the work because of a period of another length.
+    /// For work at a time of day, use [`schedule`](Self::schedule): a new job with `once_per` runs at once. With
+    /// either, you can change the period one machine at a time. A caller warns if it skips the work because of a
+    /// period of another length.
     pub fn once_per(mut self, period: impl Into<Period>) -> Self {
         self.period = Some(period.into());
         self
     }
 
-    /// Runs the work unless it has succeeded for this id, such as the version of a schema. White space and quotes around it are ignored.
+    /// Runs the work unless it has succeeded for this id, such as the version of a schema. White space and quotes
+    /// around it are ignored.
     ///
-    /// A job runs one id at a time, so calls for other ids wait. It remembers only the last 32 ids. For the ids of requests,
-    /// use an idempotency key in your database instead.
+    /// A job runs one id at a time, so calls for other ids wait. It remembers only the last 32 ids. For the ids of
+    /// requests, use an idempotency key in your database instead.
     pub fn once_for(mut self, id: impl AsRef<str>) -> Self {
         self.id = Some(bare(id.as_ref()).to_owned());
         self
@@ -179,26 +183,28 @@ impl Job {
         self
     }
 
-    /// Waits while the job runs elsewhere, and takes over if that run does not succeed. The call outlasts an outage of the store for
-    /// the time in [`outage`](crate::LocksBuilder::outage).
+    /// Waits while the job runs elsewhere, and takes over if that run does not succeed. The call outlasts an outage of
+    /// the store for the time in [`outage`](crate::LocksBuilder::outage).
     pub fn wait(mut self) -> Self {
         self.waits = true;
         self
     }
 
-    /// Like [`wait`](Self::wait), but fails with [`TimedOut`](ErrorKind::TimedOut) after this time. Until then, the call also
-    /// outlasts outages of the store.
+    /// Like [`wait`](Self::wait), but fails with [`TimedOut`](ErrorKind::TimedOut) after this time. Until then, the
+    /// call also outlasts outages of the store.
     pub fn wait_at_most(mut self, limit: Duration) -> Self {
         self.lock = self.lock.wait_at_most(limit);
         self.wait()
     }
 
     /// Limits how often the work may start for one period or id, on all machines together. Further calls fail with
-    /// [`OutOfAttempts`](ErrorKind::OutOfAttempts). A run that has crashed or was cancelled counts, so one attempt suits work that must
-    /// not be repeated. A run does not count if its client knows that the work never started. A start counts for every period for
-    /// which its success would count, so a changed schedule brings no new attempts.
+    /// [`OutOfAttempts`](ErrorKind::OutOfAttempts). A run that has crashed or was cancelled counts, so one attempt
+    /// suits work that must not be repeated. A run does not count if its client knows that the work never started.
+    /// A start counts for every period for which its success would count, so a changed schedule brings no new
+    /// attempts.
     ///
-    /// Without this setting, [`spawn`](Self::spawn) counts only failures, and other calls have no limit. `u32::MAX` means no limit.
+    /// Without this setting, [`spawn`](Self::spawn) counts only failures, and other calls have no limit. `u32::MAX`
+    /// means no limit.
     pub fn attempts(mut self, limit: u32) -> Self {
         self.attempts = Some(limit);
         self
@@ -216,7 +222,8 @@ impl Job {
         self
     }
 
-    /// Stops a run after [`usual_max_hold`](crate::JobHistory::usual_max_hold). [`max_hold`](Self::max_hold) applies too.
+    /// Stops a run after [`usual_max_hold`](crate::JobHistory::usual_max_hold). [`max_hold`](Self::max_hold) applies
+    /// too.
     pub fn max_hold_from_history(mut self) -> Self {
         self.max_hold_from_history = Some(Duration::ZERO);
         self
@@ -225,16 +232,17 @@ impl Job {
     /// Checks the settings, without a request.
     ///
     /// # Errors
-    /// [`InvalidConfig`](ErrorKind::InvalidConfig), or [`InvalidKey`](ErrorKind::InvalidKey). A job's key has at most 200 bytes.
+    /// [`InvalidConfig`](ErrorKind::InvalidConfig), or [`InvalidKey`](ErrorKind::InvalidKey). A job's key has at most
+    /// 200 bytes.
     pub fn check(&self) -> Result<()> {
         self.call().map(drop)
     }
 
-    /// Takes the lock, runs `body` unless the work is done, and records the outcome. If `body` fails, the next caller tries again.
-    /// If the lock is lost, `body` is dropped.
+    /// Takes the lock, runs `body` unless the work is done, and records the outcome. If `body` fails, the next caller
+    /// tries again. If the lock is lost, `body` is dropped.
     ///
-    /// If a success can't be recorded, the client logs a warning, and the caller still gets the output. To get an error instead, use
-    /// [`begin`](Self::begin).
+    /// If a success can't be recorded, the client logs a warning, and the caller still gets the output. To get an error
+    /// instead, use [`begin`](Self::begin).
     ///
     /// # Cancel safety
     /// If the future is dropped, `body` is dropped as well, and the run is recorded as cancelled.
@@ -292,14 +300,15 @@ impl Job {
         })
     }
 
-    /// Like [`begin`](Self::begin), for a caller that already holds the job's lock, for example through [`Locks::all`]. The caller
-    /// releases the lock after the run has ended.
+    /// Like [`begin`](Self::begin), for a caller that already holds the job's lock, for example through [`Locks::all`].
+    /// The caller releases the lock after the run has ended.
     ///
     /// # Cancel safety
     /// The same as for [`begin`](Self::begin).
     ///
     /// # Errors
-    /// The errors of [`begin`](Self::begin). Another lock than the job's is [`InvalidConfig`](ErrorKind::InvalidConfig).
+    /// The errors of [`begin`](Self::begin). Another lock than the job's is
+    /// [`InvalidConfig`](ErrorKind::InvalidConfig).
     pub async fn begin_with(&self, held: &Held) -> Result<JobOutcome<JobGuard>> {
         let call = self.call()?;
         let JobNotes { store, name, .. } = &call.notes;

@@ -1,4 +1,5 @@
-//! Jobs: work that succeeds once per period or id. The lock keeps two runs apart, and a note says which have succeeded (rules N1 to N8).
+//! Jobs: work that succeeds once per period or id. The lock keeps two runs apart, and a note says which have succeeded
+//! (rules N1 to N8).
 //!
 //! Begin with `Timetable::decide`, which alone says whether work is due. These modules do no I/O:
 //!

@@ -107,8 +107,8 @@ impl JobNotes {
         Ok(self.of_orders()?.try_read().await?.1.orders.unwrap_or_default())
     }
 
-    /// Reads, decides and writes. If another client has written in between, it starts again at once. After a lost reply, the next
-    /// `decide` may see its own change.
+    /// Reads, decides and writes. If another client has written in between, it starts again at once. After a lost
+    /// reply, the next `decide` may see its own change.
     pub(super) async fn try_change<T: Send>(
         &self,
         mut decide: impl FnMut(&mut Ledger) -> Result<Decision<T>> + Send,

@@ -11,8 +11,9 @@ use crate::types::orders::Plan;
 use crate::types::span::Span;
 use crate::{JobHistory, LockKey, RunState};
 
-/// The store knows up to two schedules of a job: that of its plan, and that of its last run. If they differ, the replicas of either may
-/// have left. So the newer one is in force until it misses a time, and a time is missed only if both have missed one.
+/// The store knows up to two schedules of a job: that of its plan, and that of its last run. If they differ, the
+/// replicas of either may have left. So the newer one is in force until it misses a time, and a time is missed only if
+/// both have missed one.
 pub(super) struct Outlook<'a> {
     facts: Facts<'a>,
     in_force: Rules,
@@ -40,7 +41,8 @@ impl<'a> Outlook<'a> {
         }
     }
 
-    /// For a client that does not know the job's attempts either. The store has no limit, so this assumes that explicit ones are used up.
+    /// For a client that does not know the job's attempts either. The store has no limit, so this assumes that explicit
+    /// ones are used up.
     pub(super) fn for_operator(facts: Facts<'a>) -> Option<Self> {
         // A success does not record how its attempts were counted.
         let allowance =
@@ -76,7 +78,8 @@ impl<'a> Outlook<'a> {
         if is_other_on_time { self.dropped() } else { self.dropped().or_else(|| self.timetable().missed_at()) }
     }
 
-    /// The missed time of the earlier schedule. It counts until the next run, unless the period of the last run contains it.
+    /// The missed time of the earlier schedule. It counts until the next run, unless the period of the last run
+    /// contains it.
     fn dropped(&self) -> Option<Millis> {
         let plan = self.facts.orders.active_plan()?;
         let time = plan.dropped?;
@@ -212,7 +215,8 @@ pub(super) fn history(key: LockKey, facts: Facts<'_>) -> JobHistory {
     history
 }
 
-/// Whether a retry makes work due: the present time, or an id that was tried without success. With `id`, only that id counts.
+/// Whether a retry makes work due: the present time, or an id that was tried without success. With `id`, only that id
+/// counts.
 pub(super) fn can_retry(facts: Facts<'_>, id: Option<&str>) -> bool {
     let any_caller = Timetable { facts, rules: &Rules::default() };
     let mut tried_ids = facts.ledger.runs().iter().filter_map(Run::id);

@@ -21,12 +21,12 @@ use std::time::Duration;
 /// | `3months`, `2years` | for that many months of the calendar, counted from January 1970 |
 /// | `15m`, `24h` | for that time, counted from the Unix epoch. Periods of 24 h begin at midnight UTC. |
 ///
-/// Schedules and the calendar need the cargo feature `calendar`, which `dlocks` has by default. They follow the local time zone or a
-/// named one. When the clocks change, a schedule behaves like cron: a fixed time that is left out comes right after the change, and
-/// one that is repeated counts once.
+/// Schedules and the calendar need the cargo feature `calendar`, which `dlocks` has by default. They follow the local
+/// time zone or a named one. When the clocks change, a schedule behaves like cron: a fixed time that is left out comes
+/// right after the change, and one that is repeated counts once.
 ///
-/// A call that comes up to five seconds before a period waits for it, and counts for it. For a period of less than a minute, that lead
-/// is a twelfth of its length, or none if the period is a duration.
+/// A call that comes up to five seconds before a period waits for it, and counts for it. For a period of less than a
+/// minute, that lead is a twelfth of its length, or none if the period is a duration.
 ///
 /// ```
 /// # use dlock_core as dlocks;
@@ -166,7 +166,8 @@ impl Period {
         None
     }
 
-    /// The stored form, from which other machines compute the job's times: `TIMES|ZONE`, or several of those with `;` in between.
+    /// The stored form, from which other machines compute the job's times: `TIMES|ZONE`, or several of those with `;`
+    /// in between.
     pub(super) fn to_text(&self, now: Millis) -> String {
         let times = match &self.0 {
             Length::Fixed(length) => format!("{}ms", millis(*length)),
@@ -278,7 +279,8 @@ impl FromStr for Period {
             Err(_) => {
                 let feature = if cfg!(feature = "calendar") { "" } else { " with the cargo feature calendar" };
                 Err(Error::invalid_config(format!(
-                    "{text:?} is not a period; write a duration such as 15m, or hour, day, week, month or a schedule such as '0 3 * * *'{feature}"
+                    "{text:?} is not a period; write a duration such as 15m, or hour, day, week, month or a schedule \
+                     such as '0 3 * * *'{feature}"
                 )))
             }
         }

@@ -9,7 +9,8 @@ use crate::types::span::Span;
 
 /// A retired job that returns within this time still owes its time. A later one is a new job.
 const SOON: Millis = 3_600_000;
-/// For this long, the replicas that still do the work leave another's plan alone, because a rollout may be replacing them.
+/// For this long, the replicas that still do the work leave another's plan alone, because a rollout may be replacing
+/// them.
 const LONGEST_ROLLOUT: Millis = 24 * 3_600_000;
 
 /// Why a replica compares its schedule with the stored plan.
@@ -29,7 +30,8 @@ pub(super) fn to_announce(own: &Timetable<'_>, present: Span, check: Check) -> O
     if let Some(plan) = stored
         && plan.times == own.rules.times
     {
-        // A schedule that misses a time before its first run looks like that of a canary that has left. So its replica says that it is back.
+        // A schedule that misses a time before its first run looks like that of a canary that has left. So its replica
+        // says that it is back.
         let has_had_no_run = ledger.latest_period(now).is_some_and(|run| !has_schedule(run, own.rules));
         let is_back = has_had_no_run && own.missed_since(plan.since).is_some();
         return is_back.then(|| Plan { since: now, ..plan.clone() });
@@ -49,7 +51,8 @@ pub(super) fn to_announce(own: &Timetable<'_>, present: Span, check: Check) -> O
     }
 }
 
-/// The plan of a replica whose schedule is not the stored one. A missed time that it does not make up for stays reported.
+/// The plan of a replica whose schedule is not the stored one. A missed time that it does not make up for stays
+/// reported.
 pub(super) fn taking_over(own: &Timetable<'_>, present: Span) -> Plan {
     let Facts { ledger, now, .. } = own.facts;
     let earlier = Outlook::of(own.facts, own.rules.allowance);

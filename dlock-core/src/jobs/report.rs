@@ -90,7 +90,8 @@ impl Report {
                 warn,
                 self,
                 ?time,
-                "the job is slowed down, because its runs are interrupted again and again; check whether the work ends its own process"
+                "the job is slowed down, because its runs are interrupted again and again; check whether the work \
+                 ends its own process"
             ),
         }
     }
@@ -154,7 +155,8 @@ impl Report {
             warn,
             self,
             started = rfc3339(time),
-            "the job is skipped, because it was started far from any scheduled time; give dlock the same schedule and time zone as your scheduler"
+            "the job is skipped, because it was started far from any scheduled time; give dlock the same schedule and \
+             time zone as your scheduler"
         );
     }
 
@@ -174,7 +176,8 @@ impl Report {
         event!(
             warn,
             self,
-            "this replica has waited for the job through a whole period; an earlier run still holds its lock, or another replica has started this time late"
+            "this replica has waited for the job through a whole period; an earlier run still holds its lock, or \
+             another replica has started this time late"
         );
     }
 

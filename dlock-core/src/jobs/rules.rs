@@ -27,7 +27,8 @@ pub(super) struct Replica {
     pub(super) starts_at_once: bool,
     /// How late a time may first start.
     pub(super) late: Option<Millis>,
-    /// The number of the last run whose backoff this replica has waited for. The clock of that run's machine may be ahead.
+    /// The number of the last run whose backoff this replica has waited for. The clock of that run's machine may be
+    /// ahead.
     pub(super) waited_after: Option<u64>,
     pub(super) seen: Seen,
 }
@@ -124,8 +125,8 @@ impl Rules {
         }
     }
 
-    /// Whether `time` is this schedule's nearest time to the start of a run's period, and at most half of that period after it. A tie
-    /// counts, or two schedules that run side by side would both run.
+    /// Whether `time` is this schedule's nearest time to the start of a run's period, and at most half of that period
+    /// after it. A tie counts, or two schedules that run side by side would both run.
     fn is_nearest(&self, time: Millis, of_run: Span) -> bool {
         let Some(period) = &self.period else { return false };
         // A caller of `day` that is not spawned comes at any time of the day.

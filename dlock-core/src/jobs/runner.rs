@@ -19,8 +19,8 @@ use tokio::sync::watch;
 
 /// A job that waits for its time reads the wall clock this often, because an operator may set it.
 const LONGEST_SLEEP: Duration = Duration::from_secs(60);
-/// A job whose present time has no success reads its orders this often, so that it notices a retry or the end of a pause within a minute.
-/// In a short period, it reads them six times, or a retry would come too late.
+/// A job whose present time has no success reads its orders this often, so that it notices a retry or the end of a
+/// pause within a minute. In a short period, it reads them six times, or a retry would come too late.
 const LOOK_INTERVAL: Duration = Duration::from_secs(45);
 const SHORTEST_LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// A job with an id has no period whose end limits the wait for its lock.
@@ -287,8 +287,8 @@ impl Runner {
         jitter(longest * 2).saturating_sub(longest)
     }
 
-    /// Waits until the wall clock shows `time`, or is set back to an earlier period. Returns at the moment `latest` in any case, and at
-    /// once if this client gives an order, or the replica had to announce its schedule again.
+    /// Waits until the wall clock shows `time`, or is set back to an earlier period. Returns at the moment `latest` in
+    /// any case, and at once if this client gives an order, or the replica had to announce its schedule again.
     async fn rest(&mut self, call: &JobCall, time: Option<Millis>, latest: Moment) -> Result<()> {
         let clock = &self.notes.store.clock;
         loop {

@@ -14,7 +14,8 @@ impl Job {
         self.lock.0.wait_at_most.map(|limit| self.locks.clock().now() + limit)
     }
 
-    /// For a wait that ends with its period. That end limits the wait for other holders, but says nothing about the store (rule T6).
+    /// For a wait that ends with its period. That end limits the wait for other holders, but says nothing about the
+    /// store (rule T6).
     pub(super) fn first_answer_by(mut self, limit: Moment) -> Self {
         self.lock.0.first_answer_by = limit;
         self

@@ -12,12 +12,12 @@ use std::time::SystemTime;
 const MAX_REASON_BYTES: usize = 200;
 
 impl Job {
-    /// Lets no run of this job begin on any machine, until [`resume`](Self::resume) or the time `until`. A run in progress goes on;
-    /// [break](crate::Locks::break_lock) its lock to stop it at its next renewal.
+    /// Lets no run of this job begin on any machine, until [`resume`](Self::resume) or the time `until`. A run in
+    /// progress goes on; [break](crate::Locks::break_lock) its lock to stop it at its next renewal.
     /// A second pause replaces the reason and the end of the first.
     ///
-    /// A spawned job waits meanwhile. Other calls fail with [`Paused`](ErrorKind::Paused), unless they are [forced](Self::force) or
-    /// the work is done. Clients of releases without this method ignore a pause.
+    /// A spawned job waits meanwhile. Other calls fail with [`Paused`](ErrorKind::Paused), unless they are
+    /// [forced](Self::force) or the work is done. Clients of releases without this method ignore a pause.
     ///
     /// # Cancel safety
     /// Cancel-safe: a call that has started is completed in the background.
@@ -43,8 +43,9 @@ impl Job {
         self.order("pause", pause).await.map(drop)
     }
 
-    /// Ends a [pause](Self::pause). Returns `false` if there was none. A spawned job does not make up for the times that the pause has
-    /// covered, or for a run that was broken during it; [`retry`](Self::retry) does. A run that has failed by itself keeps its attempts.
+    /// Ends a [pause](Self::pause). Returns `false` if there was none. A spawned job does not make up for the times
+    /// that the pause has covered, or for a run that was broken during it; [`retry`](Self::retry) does. A run that
+    /// has failed by itself keeps its attempts.
     ///
     /// # Cancel safety
     /// Cancel-safe: a call that has started is completed in the background.
@@ -65,15 +66,16 @@ impl Job {
         self.order("resume", resume).await
     }
 
-    /// Gives new attempts to the present period and to each id, if they have no success. With [`once_for`](Self::once_for), only that
-    /// id gets them. A spawned job notices within a minute. Returns `false` if that would start nothing: the work is done, or
-    /// the job is new, or has left its crontab.
+    /// Gives new attempts to the present period and to each id, if they have no success. With
+    /// [`once_for`](Self::once_for), only that id gets them. A spawned job notices within a minute. Returns `false`
+    /// if that would start nothing: the work is done, or the job is new, or has left its crontab.
     ///
     /// # Cancel safety
     /// Cancel-safe: a call that has started is completed in the background.
     ///
     /// # Errors
-    /// [`InvalidKey`](ErrorKind::InvalidKey) if the store knows no such job, and the errors of [`Locks::inspect`](crate::Locks::inspect).
+    /// [`InvalidKey`](ErrorKind::InvalidKey) if the store knows no such job, and the errors of
+    /// [`Locks::inspect`](crate::Locks::inspect).
     pub async fn retry(&self) -> Result<bool> {
         self.check()?;
         let id = self.id.clone();
@@ -88,8 +90,8 @@ impl Job {
         self.order("retry", retry).await
     }
 
-    /// Forgets all runs, so that the next call runs the work, and no alert waits for it. Returns `false` if the store knew no such job.
-    /// A run in progress goes on, but is not recorded. A pause stays.
+    /// Forgets all runs, so that the next call runs the work, and no alert waits for it. Returns `false` if the store
+    /// knew no such job. A run in progress goes on, but is not recorded. A pause stays.
     ///
     /// The spawned jobs of this client notice at once, and those of other clients at their next time.
     ///
@@ -121,7 +123,8 @@ impl Job {
         .await
     }
 
-    /// Records that the last run has lost its lock during the present pause, if it can't say so itself. A pause may end without `resume`.
+    /// Records that the last run has lost its lock during the present pause, if it can't say so itself. A pause may end
+    /// without `resume`.
     pub(super) async fn keep_broken_run_stopped(&self) -> Result<()> {
         let started = match self.history().await?.runs.first() {
             Some(run) if run.state == RunState::NeverEnded && run.period.is_some() => millis_at(run.started),
@@ -163,7 +166,8 @@ pub(super) async fn give_order(notes: &JobNotes, change: impl Order) -> Result<b
     let was_tried = AtomicBool::new(false);
     let decide = |orders: &mut Orders| {
         let is_changed = change(&ledger, orders, millis_at(notes.store.clock.wall()))?;
-        // After a lost reply, only a confirmed write shows that the change is in all replicas, and in both stores of a move.
+        // After a lost reply, only a confirmed write shows that the change is in all replicas, and in both stores of a
+        // move.
         let must_write = was_tried.fetch_or(is_changed, Ordering::Relaxed) || is_changed;
         Ok(if must_write { Decision::Write(true) } else { Decision::Leave(false) })
     };

@@ -127,7 +127,8 @@ impl<'a> PairAcquisition<'a> {
         answer
     }
 
-    /// Handles the answer of the new store. `None` means that the request holds nothing, and must start again under its new id.
+    /// Handles the answer of the new store. `None` means that the request holds nothing, and must start again under its
+    /// new id.
     async fn finish(
         &self,
         halfway: Halfway,
@@ -184,12 +185,13 @@ impl<'a> PairAcquisition<'a> {
         Ok(None)
     }
 
-    /// Returns whether the lease gets the new store's tokens. The client reads the switch while it holds the lock in both stores. So if
-    /// an earlier holder has seen the switch, this one sees it too (rule M2).
+    /// Returns whether the lease gets the new store's tokens. The client reads the switch while it holds the lock in
+    /// both stores. So if an earlier holder has seen the switch, this one sees it too (rule M2).
     async fn choose_tokens(&self, halfway: &Halfway, new: &Half, kind: Kind, answer_by: Moment) -> Result<bool> {
         let pair = self.pair;
         let is_switched = pair.is_switched(answer_by).await?;
-        // If the lock was broken before the read, the next holder may have the smaller tokens. A renewal shows that it was not.
+        // If the lock was broken before the read, the next holder may have the smaller tokens. A renewal shows that it
+        // was not.
         let must_confirm = is_switched && !halfway.knew_switch;
         let renew = async |half: &Half| match must_confirm || (kind == Kind::Wait && half.is_due(pair.clock.now())) {
             true => half.renew(answer_by).await,

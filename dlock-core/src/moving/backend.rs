@@ -31,7 +31,8 @@ impl MovingBackend {
         if parked.token.0 >= self.0.boundary { &self.0.new } else { &self.0.old }
     }
 
-    /// A ticket that the check before the last step has taken for expired must not come back in the old store (rule M5).
+    /// A ticket that the check before the last step has taken for expired must not come back in the old store (rule
+    /// M5).
     fn request_for(&self, parked: &Parked, request: &Request) -> Request {
         let mut request = request.clone();
         request.refuses_late_ticket = parked.token.0 < self.0.boundary;

@@ -43,7 +43,8 @@ impl DoubleLease {
         self.deadline.extend(self.pair.clock.now(), earlier_deadline(&self.old, &self.new));
     }
 
-    /// Parks the lease in the one store that all clients use: the old one before the switch, and the new one after it (rule M4).
+    /// Parks the lease in the one store that all clients use: the old one before the switch, and the new one after it
+    /// (rule M4).
     async fn park_once(&self, request: &Request) -> Result<Option<Parked>> {
         let clock = &self.pair.clock;
         let answer_by = clock.now() + request.op_timeout();
@@ -119,7 +120,8 @@ impl Lease for DoubleLease {
 
     async fn release(&self, answer_by: Moment) -> Result<Release> {
         self.keeper.iter().for_each(Keeper::stop);
-        // The next client gets the old store first, and then finds the new one free. A silent new store must not use up all the time.
+        // The next client gets the old store first, and then finds the new one free. A silent new store must not use up
+        // all the time.
         let half_time = answer_by - answer_by.since(self.pair.clock.now()) / 2;
         let new = self.new.release(half_time).await;
         let old = self.old.release(answer_by).await;

@@ -1,4 +1,5 @@
-//! Moves locks to another store while clients keep running. `docs/guides/change-the-store.md` describes the steps, and `docs/internals/RULES.md` the rules M1 to M6.
+//! Moves locks to another store while clients keep running. `docs/guides/change-the-store.md` describes the steps, and
+//! `docs/internals/RULES.md` the rules M1 to M6.
 //!
 //! | module | job |
 //! |---|---|

@@ -64,7 +64,8 @@ impl Pair {
         }
     }
 
-    /// Carries all notes over, because a switch applies to every prefix. A user with fewer rights carries those under `prefix`.
+    /// Carries all notes over, because a switch applies to every prefix. A user with fewer rights carries those under
+    /// `prefix`.
     pub(super) async fn carry_notes(&self, prefix: Option<&str>) -> Result<()> {
         match (self.carry_under("").await, prefix) {
             (Err(error), Some(prefix)) if error.kind() == ErrorKind::Unauthorized => {

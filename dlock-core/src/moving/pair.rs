@@ -9,8 +9,8 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-/// For clients that read no notes, the switch was made if the lock [`Pair::switch_key`] has a holder with this label, in either store.
-/// Tools show it as a finished job.
+/// For clients that read no notes, the switch was made if the lock [`Pair::switch_key`] has a holder with this label,
+/// in either store. Tools show it as a finished job.
 pub(super) const SWITCH_LABEL: &str = "[finished] the switch of a move; keep it while any client has a move: URL";
 
 #[derive(Debug)]
@@ -37,8 +37,8 @@ pub(super) struct SeenSwitch {
 }
 
 impl SeenSwitch {
-    /// Whether this holder in the new store got its lease before the switch, and so uses its token of the old store. The stores don't
-    /// record that, so the answer can be wrong for a holder that came in the same moment.
+    /// Whether this holder in the new store got its lease before the switch, and so uses its token of the old store.
+    /// The stores don't record that, so the answer can be wrong for a holder that came in the same moment.
     pub(super) fn is_after(&self, holder: &HolderInfo) -> bool {
         let is_older = |switch: &Mark| holder.since.zip(switch.since).is_some_and(|(holder, switch)| holder < switch);
         match (&self.new, &self.old) {

@@ -12,7 +12,8 @@ use futures_util::future::join;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How far the offset is above the old store's tokens. Tokens that count microseconds need three years for this distance.
+/// How far the offset is above the old store's tokens. Tokens that count microseconds need three years for this
+/// distance.
 const HEADROOM: u64 = 100_000_000_000_000;
 /// How much of the distance must be left at the switch.
 const LEAST_HEADROOM: u64 = HEADROOM / 10;
@@ -57,21 +58,21 @@ pub struct StoreMove {
 pub enum Switch {
     /// The stores keep the switch.
     Stored,
-    /// Neither store can keep a lock for years, so clients of releases that read no notes see the switch only through this guard. Keep
-    /// it until none of them has the `move:` URL. If the guard is lost, call `switch` again.
+    /// Neither store can keep a lock for years, so clients of releases that read no notes see the switch only through
+    /// this guard. Keep it until none of them has the `move:` URL. If the guard is lost, call `switch` again.
     Held(LockGuard),
 }
 
 impl StoreMove {
-    /// Connects to both stores, and takes a lock in each. If `new` has no `token_offset`, each call chooses another one. To continue
-    /// a move, pass the same `new` as the clients have.
+    /// Connects to both stores, and takes a lock in each. If `new` has no `token_offset`, each call chooses another
+    /// one. To continue a move, pass the same `new` as the clients have.
     ///
     /// # Cancel safety
     /// If the future is dropped, a lock that no other client needs may stay for 30 s.
     ///
     /// # Errors
-    /// - [`InvalidConfig`](ErrorKind::InvalidConfig): the URLs lead to the same locks or have different prefixes, or the offset is
-    ///   too small.
+    /// - [`InvalidConfig`](ErrorKind::InvalidConfig): the URLs lead to the same locks or have different prefixes, or
+    ///   the offset is too small.
     /// - The errors of [`Registry::connect_with`]. They say which store has failed.
     pub async fn prepare(registry: &Registry, old: &StoreUrl, new: &StoreUrl) -> Result<Self> {
         StoreUrl::check_move(old, new)?;
@@ -157,9 +158,10 @@ impl StoreMove {
         self.pair.is_switched(self.pair.read_by()).await
     }
 
-    /// Returns the locks that a client of the new store alone would take although they are held. Their holders are clients that don't
-    /// have the `move:` URL yet, and tickets or finished jobs from before the switch. The call takes a second if it finds any, and
-    /// misses holders that release their locks sooner. Only keys that begin with `prefix` count.
+    /// Returns the locks that a client of the new store alone would take although they are held. Their holders are
+    /// clients that don't have the `move:` URL yet, and tickets or finished jobs from before the switch. The call
+    /// takes a second if it finds any, and misses holders that release their locks sooner. Only keys that begin
+    /// with `prefix` count.
     ///
     /// # Cancel safety
     /// Cancel-safe.
@@ -170,15 +172,16 @@ impl StoreMove {
         super::left_behind::find(&self.pair, prefix).await
     }
 
-    /// Makes all clients of both stores use the new store's tokens. Call it only when no client has the old URL alone, because
-    /// resources refuse the tokens of such a client from now on. A switch can't be undone, but it can be made again.
-    /// The call also copies the runs of all jobs to the new store.
+    /// Makes all clients of both stores use the new store's tokens. Call it only when no client has the old URL alone,
+    /// because resources refuse the tokens of such a client from now on. A switch can't be undone, but it can be
+    /// made again. The call also copies the runs of all jobs to the new store.
     ///
     /// # Cancel safety
     /// If the future is dropped, the switch may have been made. Call `switch` again.
     ///
     /// # Errors
-    /// Fails if a store can't be reached, or if the offset is too small. After an outage, the switch may have been made.
+    /// Fails if a store can't be reached, or if the offset is too small. After an outage, the switch may have been
+    /// made.
     pub async fn switch(&self) -> Result<Switch> {
         let pair = &self.pair;
         if !self.is_switched().await? {
@@ -241,8 +244,8 @@ impl StoreMove {
             return Ok(());
         }
         Err(Error::invalid_config(format!(
-            "the token_offset of the new store is too small, because the old store's tokens have reached {old}; remove it from the new \
-             URL to get another one, and start the move again"
+            "the token_offset of the new store is too small, because the old store's tokens have reached {old}; \
+             remove it from the new URL to get another one, and start the move again"
         )))
     }
 }
@@ -251,7 +254,8 @@ fn busy() -> Error {
     Error::new(ErrorKind::Unavailable, "another process is making the switch; try again in half a minute")
 }
 
-/// Takes and releases a new lock. The tokens of all keys of a store are close to each other, because they count its time or its writes.
+/// Takes and releases a new lock. The tokens of all keys of a store are close to each other, because they count its
+/// time or its writes.
 async fn next_token(side: &Side, op_timeout: Duration) -> Result<FencingToken> {
     let request = own_request(LockKey::new(format!("{MOVE_KEYS}{}", HolderId::random()))?, op_timeout);
     let token = async {

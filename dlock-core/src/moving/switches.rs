@@ -79,14 +79,16 @@ impl Switches {
         let problem = if let Some(left) = own.clone().find(|switch| !switch.is_new && switch.offsets[0] == offset) {
             let new = left.offsets[1];
             format!(
-                "locks have moved from this store with token_offset={new}, so clients of the new store don't see this one's locks"
+                "locks have moved from this store with token_offset={new}, so clients of the new store don't see this \
+                 one's locks"
             )
         } else if self.switches.iter().any(|switch| switch.is_new && switch.offsets[1] == offset) {
             return None;
         } else {
             let new = own.find(|switch| switch.is_new)?.offsets[1];
             format!(
-                "locks have moved to this store with token_offset={new}, which this URL lacks, so resources may refuse its tokens"
+                "locks have moved to this store with token_offset={new}, which this URL lacks, so resources may \
+                 refuse its tokens"
             )
         };
         let otherwise = if offset == 0 { ", and otherwise add token_offset=0" } else { "" };
@@ -95,8 +97,9 @@ impl Switches {
 }
 
 impl Locks {
-    /// Says why this client's `url` is out of date after a [move](crate::StoreMove), with one read. `None` if it is not, or if the store
-    /// does not tell. A URL with `token_offset=0` states that its program took part in no move.
+    /// Says why this client's `url` is out of date after a [move](crate::StoreMove), with one read. `None` if it is
+    /// not, or if the store does not tell. A URL with `token_offset=0` states that its program took part in no
+    /// move.
     ///
     /// # Cancel safety
     /// Cancel-safe.

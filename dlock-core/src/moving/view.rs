@@ -15,7 +15,8 @@ pub(super) fn merge(old: LockInfo, new: LockInfo, switch: Option<&SeenSwitch>) -
             |other: &HolderInfo| holder.mode.zip(other.mode).is_some_and(|(own, other)| !own.is_compatible_with(other));
         match new.holders.iter().find(|other| other.id == holder.id) {
             Some(other) => merged.holders.push(merge_holder(holder, other, switch)),
-            // After the switch, all clients use the new store, so this one is on its way there. A ticket stays where it is (rule M4).
+            // After the switch, all clients use the new store, so this one is on its way there. A ticket stays where it
+            // is (rule M4).
             None if is_switched && !holder.is_ticket() && new.holders.iter().any(blocks) => {
                 between.push(holder.clone().into_waiter())
             }
@@ -37,8 +38,8 @@ pub(super) fn merge(old: LockInfo, new: LockInfo, switch: Option<&SeenSwitch>) -
     merged
 }
 
-/// Waiters that passed the old store together, such as readers, reach the new one in any order. They will get the lock together, so
-/// they are shown in the order in which they came.
+/// Waiters that passed the old store together, such as readers, reach the new one in any order. They will get the lock
+/// together, so they are shown in the order in which they came.
 fn restore_order(waiters: &mut [WaiterInfo], passed: &[HolderInfo]) {
     let token_of = |waiter: &WaiterInfo| passed.iter().find(|holder| holder.id == waiter.id)?.token;
     let mut places: Vec<_> = waiters.iter_mut().filter(|waiter| token_of(waiter).is_some()).collect();

@@ -15,10 +15,11 @@ use std::collections::btree_map::Entry;
 use std::time::Duration;
 
 impl Locks {
-    /// Returns several locks that are acquired together: all or none. Each is a key, or a [`Lock`] with its mode and other settings.
+    /// Returns several locks that are acquired together: all or none. Each is a key, or a [`Lock`] with its mode and
+    /// other settings.
     ///
-    /// Two such calls never deadlock, because a call waits for a lock only while it holds locks with smaller keys. Free locks are
-    /// requested together, which takes only a few requests on Redis and in SQL databases.
+    /// Two such calls never deadlock, because a call waits for a lock only while it holds locks with smaller keys. Free
+    /// locks are requested together, which takes only a few requests on Redis and in SQL databases.
     ///
     /// A key that is named twice counts once, with the longer `at_least`, `margin` and TTL, and the shorter `max_hold`.
     ///
@@ -80,7 +81,8 @@ impl AllLocks {
         self.each(|lock| lock.label(&label))
     }
 
-    /// Limits the wait for all locks together: see [`Lock::wait_at_most`]. If the locks have limits of their own, the shortest counts.
+    /// Limits the wait for all locks together: see [`Lock::wait_at_most`]. If the locks have limits of their own, the
+    /// shortest counts.
     pub fn wait_at_most(self, limit: Duration) -> Self {
         self.each(|lock| lock.wait_at_most(limit))
     }
@@ -95,8 +97,8 @@ impl AllLocks {
         self.each(|lock| lock.max_hold(limit))
     }
 
-    /// For work that runs under `holders` of other processes, as a nested `dlock run` does. If such calls wait for each other in a cycle,
-    /// one of them gets [`Deadlock`](crate::ErrorKind::Deadlock).
+    /// For work that runs under `holders` of other processes, as a nested `dlock run` does. If such calls wait for each
+    /// other in a cycle, one of them gets [`Deadlock`](crate::ErrorKind::Deadlock).
     #[doc(hidden)]
     pub fn inside(mut self, holders: Vec<HolderId>) -> Self {
         self.outer = Some(holders);
@@ -105,15 +107,15 @@ impl AllLocks {
 
     /// Waits until all locks are held.
     ///
-    /// If the future is kept but not polled for a second, the client releases the locks that it has so far. At the next poll, the call
-    /// starts again.
+    /// If the future is kept but not polled for a second, the client releases the locks that it has so far. At the next
+    /// poll, the call starts again.
     ///
     /// # Cancel safety
     /// Cancel-safe: a dropped future leaves no lock and no queue entry behind.
     ///
     /// # Errors
-    /// The same errors as [`Lock::acquire`]. After an error, no lock is held. More than [`MAX_LOCKS`](Self::MAX_LOCKS) locks, or a lock
-    /// of another client, are [`InvalidConfig`](crate::ErrorKind::InvalidConfig).
+    /// The same errors as [`Lock::acquire`]. After an error, no lock is held. More than [`MAX_LOCKS`](Self::MAX_LOCKS)
+    /// locks, or a lock of another client, are [`InvalidConfig`](crate::ErrorKind::InvalidConfig).
     pub fn acquire(&self) -> impl Future<Output = Result<AllGuard>> + Send + use<> {
         let this = self.clone();
         async move {
@@ -125,8 +127,8 @@ impl AllLocks {
         }
     }
 
-    /// Acquires all locks if they are free now. Otherwise, holds none and returns `None`. Two calls at the same time whose locks only
-    /// overlap may both get `None`.
+    /// Acquires all locks if they are free now. Otherwise, holds none and returns `None`. Two calls at the same time
+    /// whose locks only overlap may both get `None`.
     ///
     /// # Cancel safety
     /// Cancel-safe: a dropped future leaves no lock behind.
@@ -154,8 +156,9 @@ impl AllLocks {
         async move { acquire.await?.run(body).await?.unless_lost() }
     }
 
-    /// Like [`run`](Self::run), but returns `None` without running `body` if others hold one of the locks. For a body that can fail,
-    /// use [`try_run_fallible`](Self::try_run_fallible): an error inside the `Option` is easy to miss.
+    /// Like [`run`](Self::run), but returns `None` without running `body` if others hold one of the locks. For a body
+    /// that can fail, use [`try_run_fallible`](Self::try_run_fallible): an error inside the `Option` is easy to
+    /// miss.
     ///
     /// # Cancel safety
     /// The same as for [`run`](Self::run).
@@ -305,8 +308,8 @@ impl Attempt {
         }
     }
 
-    /// Whether the call waits for the lock whose single attempt has failed. An outage has already had its `op_timeout`, but one
-    /// unanswered request is no outage (rule K7).
+    /// Whether the call waits for the lock whose single attempt has failed. An outage has already had its `op_timeout`,
+    /// but one unanswered request is no outage (rule K7).
     fn waits_after(&self, error: &Error, sent: Moment, time_up: Option<Moment>) -> bool {
         let store = &self.wanted[0].0.client.store;
         let now = store.clock.now();
@@ -354,7 +357,8 @@ impl Attempt {
         lock
     }
 
-    /// Tries the next `count` locks together. Keeps those before the first one that others hold, and returns whether it has kept all.
+    /// Tries the next `count` locks together. Keeps those before the first one that others hold, and returns whether it
+    /// has kept all.
     ///
     /// After `tried_by`, it goes on only while answers keep coming.
     async fn try_next(&mut self, count: usize, tried_by: Moment) -> Result<bool> {

@@ -54,7 +54,8 @@ impl AllGuard {
         release(self.guards)
     }
 
-    /// Runs `body` and releases the locks. If a loss shows only after `body` has returned, the caller gets both the output and the loss.
+    /// Runs `body` and releases the locks. If a loss shows only after `body` has returned, the caller gets both the
+    /// output and the loss.
     ///
     /// # Cancel safety
     /// The same as for [`LockGuard::run`].

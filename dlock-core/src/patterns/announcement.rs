@@ -1,11 +1,11 @@
 //! What scopes write into the store so that other processes can follow their waits. It consists only of labels.
 //!
 //! - The label of each lock of a scope ends with ` [scope ID]`.
-//! - A scope that announces a wait holds the shared lock `dlock-waits/NN`, where `NN` is the end of its id. The label is
-//!   `ID WAIT MODE PART/PARTS KEY`. A long key takes several leases. With only 256 such locks, stores that keep the records of unused locks
-//!   don't fill up.
-//! - A holder without such a label stands for the scope whose id is the beginning of its holder id. A command that is nested in the job
-//!   of `dlock run` announces its wait in the name of each holder around it.
+//! - A scope that announces a wait holds the shared lock `dlock-waits/NN`, where `NN` is the end of its id. The label
+//!   is `ID WAIT MODE PART/PARTS KEY`. A long key takes several leases. With only 256 such locks, stores that keep the
+//!   records of unused locks don't fill up.
+//! - A holder without such a label stands for the scope whose id is the beginning of its holder id. A command that is
+//!   nested in the job of `dlock run` announces its wait in the name of each holder around it.
 
 use crate::backend::random_id;
 use crate::types::label;
@@ -22,8 +22,8 @@ const PART_BYTES: usize = 92;
 pub(super) struct ScopeId(pub(super) u64);
 
 impl ScopeId {
-    /// The first 30 bits are the time, in steps of 16 ms, and the others are random. So an older scope usually has a smaller id, and wins
-    /// a deadlock. Any other order, as when the time wraps around, only changes who wins.
+    /// The first 30 bits are the time, in steps of 16 ms, and the others are random. So an older scope usually has a
+    /// smaller id, and wins a deadlock. Any other order, as when the time wraps around, only changes who wins.
     pub(super) fn new(clock: &Clock) -> Self {
         let millis = clock.wall().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         let steps = u64::try_from(millis / 16).unwrap_or_default();
@@ -36,7 +36,8 @@ impl ScopeId {
         format!("{}{mark}", label::cut(text, Request::MAX_LABEL_BYTES - mark.len()))
     }
 
-    /// Returns the scope of a holder, and its label without the id. A parked lock has left its scope, and only keeps its label.
+    /// Returns the scope of a holder, and its label without the id. A parked lock has left its scope, and only keeps
+    /// its label.
     pub(super) fn of(holder: &HolderInfo) -> Option<(Self, &str)> {
         Self::in_label(holder.label.as_ref().filter(|_| !holder.is_parked())?)
     }

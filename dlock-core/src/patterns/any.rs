@@ -9,8 +9,9 @@ use futures_util::future::select_all;
 use std::time::Duration;
 
 impl Locks {
-    /// Returns a choice of locks, of which a call takes the first free one. Each is a key, or a [`Lock`] with its settings.
-    /// [`Held::name`] says which one the call got. A lock that is named twice has the stricter settings, as in [`all`](Self::all).
+    /// Returns a choice of locks, of which a call takes the first free one. Each is a key, or a [`Lock`] with its
+    /// settings. [`Held::name`] says which one the call got. A lock that is named twice has the stricter settings,
+    /// as in [`all`](Self::all).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -56,14 +57,15 @@ impl AnyLock {
         self
     }
 
-    /// Tries the locks in their order. If all are held, waits in all their queues, takes the first grant, and leaves the others.
+    /// Tries the locks in their order. If all are held, waits in all their queues, takes the first grant, and leaves
+    /// the others.
     ///
     /// # Cancel safety
     /// Cancel-safe: a dropped future leaves no lock and no queue entry behind.
     ///
     /// # Errors
-    /// The same errors as [`Lock::acquire`]. No locks, more than [`MAX_LOCKS`](Self::MAX_LOCKS), or a lock of another client are
-    /// [`InvalidConfig`](ErrorKind::InvalidConfig).
+    /// The same errors as [`Lock::acquire`]. No locks, more than [`MAX_LOCKS`](Self::MAX_LOCKS), or a lock of another
+    /// client are [`InvalidConfig`](ErrorKind::InvalidConfig).
     pub fn acquire(&self) -> impl Future<Output = Result<LockGuard>> + Send + use<> {
         let this = self.clone();
         async move {
@@ -103,7 +105,8 @@ impl AnyLock {
     /// Cancel-safe: a dropped future leaves no lock behind.
     ///
     /// # Errors
-    /// The same errors as [`acquire`](Self::acquire), except `TimedOut`. If the request for one lock fails, the later ones are not tried.
+    /// The same errors as [`acquire`](Self::acquire), except `TimedOut`. If the request for one lock fails, the later
+    /// ones are not tried.
     pub fn try_acquire(&self) -> impl Future<Output = Result<Option<LockGuard>>> + Send + use<> {
         let this = self.clone();
         async move {

@@ -12,7 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::DropGuard;
 
-/// The pauses after failures of the work double between these two. They start again after a term that has lasted the longest pause.
+/// The pauses after failures of the work double between these two. They start again after a term that has lasted the
+/// longest pause.
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
@@ -26,9 +27,10 @@ enum OnFailure {
 impl Election {
     /// Does what [`run`](Self::run) does, in a new task, and returns a handle that says whether this candidate leads.
     ///
-    /// Each term calls `work`. If it panics, or returns without having seen a loss, the candidate resigns for good, with a warning. So a
-    /// leader without work passes `|_| std::future::pending()`, and work that can fail belongs in [`spawn_fallible`](Self::spawn_fallible).
-    /// The task runs on the caller's tokio runtime, or else on the client's.
+    /// Each term calls `work`. If it panics, or returns without having seen a loss, the candidate resigns for good,
+    /// with a warning. So a leader without work passes `|_| std::future::pending()`, and work that can fail belongs
+    /// in [`spawn_fallible`](Self::spawn_fallible). The task runs on the caller's tokio runtime, or else on the
+    /// client's.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -50,8 +52,8 @@ impl Election {
         self.spawn_work(address.into(), work, OnFailure::Leave)
     }
 
-    /// Like [`spawn`](Self::spawn), for work that can fail. After an error or a panic, the candidate logs a warning, resigns, pauses, and
-    /// campaigns again. The pauses grow from half a second to 30 s.
+    /// Like [`spawn`](Self::spawn), for work that can fail. After an error or a panic, the candidate logs a warning,
+    /// resigns, pauses, and campaigns again. The pauses grow from half a second to 30 s.
     ///
     /// ```
     /// # use dlock_core as dlocks;
@@ -134,7 +136,8 @@ impl Election {
     }
 }
 
-/// A candidate in the background: see [`Election::spawn`]. Dropping the last clone stops the work, and resigns in the background.
+/// A candidate in the background: see [`Election::spawn`]. Dropping the last clone stops the work, and resigns in the
+/// background.
 #[derive(Clone, Debug)]
 #[must_use = "dropping the last handle leaves the election"]
 #[non_exhaustive]
@@ -147,7 +150,8 @@ pub struct Candidate {
 }
 
 impl Candidate {
-    /// The present term, or `None` unless this candidate leads. It reads only the local clock, as [`Held::is_valid`] does.
+    /// The present term, or `None` unless this candidate leads. It reads only the local clock, as [`Held::is_valid`]
+    /// does.
     pub fn held(&self) -> Option<Held> {
         match &*self.task.state.borrow() {
             State::Working(held) if held.is_valid() => Some(held.clone()),
@@ -171,7 +175,8 @@ impl Candidate {
     /// Cancel-safe.
     ///
     /// # Errors
-    /// Fails once the candidate has left the election: with the error that ended it, or else with [`Closed`](ErrorKind::Closed).
+    /// Fails once the candidate has left the election: with the error that ended it, or else with
+    /// [`Closed`](ErrorKind::Closed).
     pub async fn changed(&mut self) -> Result<Option<FencingToken>> {
         loop {
             self.task.state.mark_unchanged();

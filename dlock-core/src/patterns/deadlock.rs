@@ -13,7 +13,8 @@ use std::sync::Arc;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Deadlock {
-    /// Each scope waits for a lock that the next one holds, and the last for a lock of the first. The first scope gets the error.
+    /// Each scope waits for a lock that the next one holds, and the last for a lock of the first. The first scope gets
+    /// the error.
     pub waits: Vec<ScopeWait>,
 }
 
@@ -53,8 +54,8 @@ impl Deadlock {
 }
 
 impl Locks {
-    /// Returns the cycles of [scopes](crate::Scope) with this client's prefix. A cycle usually ends within two seconds, because one of its
-    /// scopes gets an error. It stays if the process of that scope is paused.
+    /// Returns the cycles of [scopes](crate::Scope) with this client's prefix. A cycle usually ends within two seconds,
+    /// because one of its scopes gets an error. It stays if the process of that scope is paused.
     ///
     /// # Cancel safety
     /// Cancel-safe.
@@ -93,7 +94,8 @@ impl<'a> Search<'a> {
     /// Returns a cycle in which the scope of `start` has the largest id. So each cycle has one scope that ends it.
     pub(super) async fn confirmed_cycle(&mut self, start: &Announcement) -> Result<Option<Deadlock>> {
         let Some(cycle) = self.cycle(start).await? else { return Ok(None) };
-        // The reads happen one after the other. Ids are never reused, so all that both searches see has existed at one moment.
+        // The reads happen one after the other. Ids are never reused, so all that both searches see has existed at one
+        // moment.
         let again = Search { not_before: Moment::MAX, read: HashMap::new(), ..*self }.cycle(start).await?;
         Ok(again.filter(|again| *again == cycle))
     }

@@ -22,7 +22,8 @@ use std::time::Duration;
 use tracing::Instrument;
 
 impl Locks {
-    /// Returns the election with this key. The leader is the holder of the exclusive lock with that key, and its address is the label.
+    /// Returns the election with this key. The leader is the holder of the exclusive lock with that key, and its
+    /// address is the label.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -105,9 +106,10 @@ impl Election {
     /// Cancel-safe: a dropped future is no longer a candidate.
     ///
     /// # Errors
-    /// The same errors as [`Lock::acquire`], except `TimedOut` and `Unavailable`. So a wrong password fails at once. But once the
-    /// store has queued or elected this candidate, it logs each error and retries, until the client is closed. An address of more than
-    /// [`Request::MAX_LABEL_BYTES`] bytes is [`InvalidConfig`](ErrorKind::InvalidConfig).
+    /// The same errors as [`Lock::acquire`], except `TimedOut` and `Unavailable`. So a wrong password fails at once.
+    /// But once the store has queued or elected this candidate, it logs each error and retries, until the client is
+    /// closed. An address of more than [`Request::MAX_LABEL_BYTES`] bytes is
+    /// [`InvalidConfig`](ErrorKind::InvalidConfig).
     pub fn campaign<A: Into<String>>(&self, address: A) -> impl Future<Output = Result<Leadership>> + Send + use<A> {
         let has_campaigned = self.has_campaigned.clone();
         let mut lock = self.lock.clone().label(address);
@@ -150,9 +152,9 @@ impl Election {
         }
     }
 
-    /// Campaigns, and runs `body` while this candidate is the leader. If the lease is lost, `body` is dropped, and the candidate campaigns
-    /// again. So it does if `body` returns after its [`Held`] has reported the loss. Otherwise, when `body` returns, the leader resigns, and the
-    /// call returns its output, whatever the store answers.
+    /// Campaigns, and runs `body` while this candidate is the leader. If the lease is lost, `body` is dropped, and the
+    /// candidate campaigns again. So it does if `body` returns after its [`Held`] has reported the loss. Otherwise,
+    /// when `body` returns, the leader resigns, and the call returns its output, whatever the store answers.
     ///
     /// # Cancel safety
     /// If the future is dropped, `body` is dropped as well, and the leader resigns in the background.
@@ -181,7 +183,8 @@ impl Election {
         }
     }
 
-    /// Reads who leads. The call takes no place in the queue. A leader that has crashed is reported until its lease expires.
+    /// Reads who leads. The call takes no place in the queue. A leader that has crashed is reported until its lease
+    /// expires.
     ///
     /// # Cancel safety
     /// Cancel-safe.
@@ -197,7 +200,8 @@ impl Election {
         }))
     }
 
-    /// Yields the present leader, and then each change. A term that is shorter than the [interval](Self::poll_every) may be missed.
+    /// Yields the present leader, and then each change. A term that is shorter than the [interval](Self::poll_every)
+    /// may be missed.
     ///
     /// An outage yields one error for each kind, and the leader again when it is over. The stream ends after
     /// [`Closed`](ErrorKind::Closed). Until the store has answered once, it also ends after any other error than

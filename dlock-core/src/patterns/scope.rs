@@ -36,17 +36,17 @@ impl Locks {
 
 /// One unit of work: see [`Locks::scope`]. Clones refer to the same scope.
 ///
-/// **Its locks are reentrant.** If the scope already holds a lock, it gets that lock again at once, in the same mode or as a reader inside
-/// a writer. The second guard has the token and the settings of the first, but its own `at_least` counts too. The lock is released with
-/// the last guard. So the tasks of one scope don't exclude each other.
+/// **Its locks are reentrant.** If the scope already holds a lock, it gets that lock again at once, in the same mode or
+/// as a reader inside a writer. The second guard has the token and the settings of the first, but its own `at_least`
+/// counts too. The lock is released with the last guard. So the tasks of one scope don't exclude each other.
 ///
 /// **Its deadlocks are found.** If scopes wait for each other in a cycle, also across processes, one of them gets
-/// [`ErrorKind::Deadlock`] after about two seconds, usually the youngest. It must then drop its guards, so that the others can go on. This covers exclusive
-/// and shared locks that scopes with the same prefix hold, but no permits.
+/// [`ErrorKind::Deadlock`] after about two seconds, usually the youngest. It must then drop its guards, so that the
+/// others can go on. This covers exclusive and shared locks that scopes with the same prefix hold, but no permits.
 ///
-/// A wait costs no extra request in its first second. After that, the scopes of a client read the lock together, about once a second. If
-/// another scope holds it, those that hold a lock themselves take a shared lock under `dlock-waits/`. A scope that holds nothing yet lets
-/// such a scope go first, if that one is older.
+/// A wait costs no extra request in its first second. After that, the scopes of a client read the lock together, about
+/// once a second. If another scope holds it, those that hold a lock themselves take a shared lock under `dlock-waits/`.
+/// A scope that holds nothing yet lets such a scope go first, if that one is older.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Scope(Arc<Inner>);
@@ -66,8 +66,8 @@ struct OfKey {
 }
 
 impl Scope {
-    /// Waits for a lock, unless the scope already holds it. If the future is kept but not polled for a second, the call leaves the
-    /// queue, and joins it again at the next poll.
+    /// Waits for a lock, unless the scope already holds it. If the future is kept but not polled for a second, the call
+    /// leaves the queue, and joins it again at the next poll.
     ///
     /// # Cancel safety
     /// Cancel-safe: a dropped future leaves no lock and no queue entry behind.
@@ -87,7 +87,8 @@ impl Scope {
         }
     }
 
-    /// Like [`acquire`](Self::acquire), but returns `None` if others hold the lock, or if another call of this scope is requesting it.
+    /// Like [`acquire`](Self::acquire), but returns `None` if others hold the lock, or if another call of this scope is
+    /// requesting it.
     ///
     /// # Cancel safety
     /// The same as for [`Lock::try_acquire`].
@@ -109,7 +110,8 @@ impl Scope {
     /// If the future is dropped, `body` is dropped as well, and the lock is given back in the background.
     ///
     /// # Errors
-    /// The same errors as [`acquire`](Self::acquire), and [`LeaseLost`](ErrorKind::LeaseLost) if the lock was lost before `body` finished.
+    /// The same errors as [`acquire`](Self::acquire), and [`LeaseLost`](ErrorKind::LeaseLost) if the lock was lost
+    /// before `body` finished.
     pub fn run<L, F, Fut, T>(&self, lock: L, body: F) -> impl Future<Output = Result<T>> + use<L, F, Fut, T>
     where
         L: IntoLock,
@@ -148,7 +150,8 @@ impl Scope {
 }
 
 impl Inner {
-    /// An attempt has the turn for its key, so one that is no longer polled must not keep the scope's other calls waiting (rule T4).
+    /// An attempt has the turn for its key, so one that is no longer polled must not keep the scope's other calls
+    /// waiting (rule T4).
     async fn attempt<T: 'static, F>(&self, make: impl Fn() -> F + Send + Sync) -> Result<T>
     where
         F: Future<Output = Result<T>> + Send + 'static,
@@ -246,14 +249,15 @@ fn check_reentry(key: &LockKey, held: Mode, mode: Mode) -> Result<()> {
 }
 
 impl Lock {
-    /// For work that runs under `holders` of other processes, as a nested `dlock run` does: returns the one that holds this lock. Asking
-    /// the store tells apart the same key in two stores, however their URLs are written.
+    /// For work that runs under `holders` of other processes, as a nested `dlock run` does: returns the one that holds
+    /// this lock. Asking the store tells apart the same key in two stores, however their URLs are written.
     ///
     /// # Cancel safety
     /// Cancel-safe.
     ///
     /// # Errors
-    /// The same errors as [`Locks::inspect`]. [`InvalidConfig`](ErrorKind::InvalidConfig) if that holder's mode does not cover this one.
+    /// The same errors as [`Locks::inspect`]. [`InvalidConfig`](ErrorKind::InvalidConfig) if that holder's mode does
+    /// not cover this one.
     #[doc(hidden)]
     pub async fn held_by_one_of(&self, holders: &[HolderId]) -> Result<Option<HolderId>> {
         if holders.is_empty() {

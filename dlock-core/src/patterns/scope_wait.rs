@@ -11,10 +11,12 @@ use std::time::Duration;
 /// How long a scope waits before it announces its wait, and at most between two searches for a cycle.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// The other scopes of a cycle often announce their waits a moment later, so the pauses after an announcement begin with this one.
+/// The other scopes of a cycle often announce their waits a moment later, so the pauses after an announcement begin
+/// with this one.
 const FIRST_PAUSE: Duration = Duration::from_millis(125);
 
-/// The time that the waiters of a freed lock get to give way and queue again, before the scope that has ended the cycle joins them.
+/// The time that the waiters of a freed lock get to give way and queue again, before the scope that has ended the cycle
+/// joins them.
 const SETTLING: Duration = Duration::from_millis(250);
 
 /// For each read of a lock, this many of a client's waiters announce themselves without a sign of a cycle.
@@ -118,7 +120,8 @@ impl<F: Fn() -> bool + Sync> Wait<'_, F> {
         }
     }
 
-    /// Ends the announcement. Returns `None` if the scope has given the lock back or has lost it meanwhile, and must wait again.
+    /// Ends the announcement. Returns `None` if the scope has given the lock back or has lost it meanwhile, and must
+    /// wait again.
     async fn finish(
         &self,
         acquired: Result<LockGuard>,
@@ -181,7 +184,8 @@ impl<F: Fn() -> bool + Sync> Wait<'_, F> {
         Ok(Some(locks.0.store.in_context(cycle.error(), "acquire", &locks.0.key(&lock.0.key)?)))
     }
 
-    /// A cycle needs a scope as the holder. In a crowd, most waits end by themselves, so only a few are announced on suspicion (rule S2).
+    /// A cycle needs a scope as the holder. In a crowd, most waits end by themselves, so only a few are announced on
+    /// suspicion (rule S2).
     async fn is_worth_announcing(&self, search: &mut Search<'_>) -> Result<bool> {
         let key = &self.lock.0.key;
         let seen = search.inspect(key).await?;
@@ -214,8 +218,8 @@ impl<F: Fn() -> bool + Sync> Wait<'_, F> {
     }
 }
 
-/// Whether an older scope holds a lock and waits for `key`. If `scope` kept the lock, it would probably form a cycle with that one
-/// (rule S3).
+/// Whether an older scope holds a lock and waits for `key`. If `scope` kept the lock, it would probably form a cycle
+/// with that one (rule S3).
 async fn is_wanted_by_an_older_scope(locks: &Locks, key: &str, scope: ScopeId) -> Result<bool> {
     if locked(&locks.0.scopes.announced).range((key.to_owned(), 0)..(key.to_owned(), scope.0)).next().is_some() {
         return Ok(true);

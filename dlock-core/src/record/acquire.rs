@@ -1,4 +1,5 @@
-//! How a request gets a lock from a record: it tries once, or joins the queue and reads the record until it is a holder.
+//! How a request gets a lock from a record: it tries once, or joins the queue and reads the record until it is a
+//! holder.
 
 use super::backend::{RecordBackend, lock_info};
 use super::commit::crowded;
@@ -14,8 +15,8 @@ use crate::{Attempt, Error, ErrorKind, Lease, LockInfo, Mode, Moment, Request, R
 use futures_util::future::join;
 use std::sync::Arc;
 
-/// The smallest number of fencing tokens for an exclusive request that has to wait. More tasks of the client may arrive during the
-/// wait. With only one token, these tasks would have to wait for all other clients a second time.
+/// The smallest number of fencing tokens for an exclusive request that has to wait. More tasks of the client may arrive
+/// during the wait. With only one token, these tasks would have to wait for all other clients a second time.
 pub(super) const MIN_TOKENS_WHEN_QUEUED: u32 = 64;
 
 /// What a request knows about its own entry in the record.
@@ -111,8 +112,8 @@ impl<S: RecordStore> RecordBackend<S> {
                     standing = EntryState::RefreshedAt(updated.sent);
                     AcquireKind::Refresh
                 }
-                // `Held` means that the queue is full, so try again after a pause. `ModeConflict` never reaches this point, because
-                // `Self::request` turns it into an error.
+                // `Held` means that the queue is full, so try again after a pause. `ModeConflict` never reaches this
+                // point, because `Self::request` turns it into an error.
                 AcquireOutcome::Held | AcquireOutcome::ModeConflict(_) => AcquireKind::Enqueue,
             };
             request.report_queued(Some(lock_info(request.key(), &updated.snapshot, &updated.view)));
@@ -128,7 +129,8 @@ impl<S: RecordStore> RecordBackend<S> {
                 if kind == AcquireKind::Refresh {
                     return self.wait_for_grant(request, &subscription, updated, &mut speed).await;
                 }
-                // On stores that need polling, `wait_for_change` sleeps for the poll interval, because reads may cost money.
+                // On stores that need polling, `wait_for_change` sleeps for the poll interval, because reads may cost
+                // money.
                 let pause = pauses.next().unwrap_or_default();
                 let key = request.key();
                 let id = request.holder();
@@ -154,8 +156,9 @@ impl<S: RecordStore> RecordBackend<S> {
         Ok(held())
     }
 
-    /// Sends a request to acquire the lock, or to refresh a queue entry. Returns `None` if it was cancelled, or if the writes of
-    /// other clients have left no room for it. `grants` is how often the request has seen the lock go to others.
+    /// Sends a request to acquire the lock, or to refresh a queue entry. Returns `None` if it was cancelled, or if the
+    /// writes of other clients have left no room for it. `grants` is how often the request has seen the lock go to
+    /// others.
     ///
     /// A refresh that discovers a grant changes nothing, and answers `Queued` with that record.
     async fn request(
@@ -196,8 +199,8 @@ impl<S: RecordStore> RecordBackend<S> {
         }
     }
 
-    /// Like [`lease`](Self::lease), after a wait. Returns `None` if the lease is about to end, so that the waiter extends it first
-    /// (rule E6), or if an earlier release has granted it with a smaller limit (rule L2).
+    /// Like [`lease`](Self::lease), after a wait. Returns `None` if the lease is about to end, so that the waiter
+    /// extends it first (rule E6), or if an earlier release has granted it with a smaller limit (rule L2).
     fn lease_after_wait(
         &self,
         request: &Request,
@@ -210,8 +213,8 @@ impl<S: RecordStore> RecordBackend<S> {
             .then(|| self.lease(request, holder, *sent, *ttl, gate.take()))
     }
 
-    /// Waits in the queue until the lock is granted. Returns `None` if the waiter must send its request again. While it waits,
-    /// the waiter only reads the record, which causes no write conflicts.
+    /// Waits in the queue until the lock is granted. Returns `None` if the waiter must send its request again. While it
+    /// waits, the waiter only reads the record, which causes no write conflicts.
     async fn wait_for_grant(
         &self,
         request: &Request,

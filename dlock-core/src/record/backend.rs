@@ -18,7 +18,8 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
-/// A [`LockBackend`] for any [`RecordStore`], with exclusive locks, shared locks and permits. Clones share one cache of records.
+/// A [`LockBackend`] for any [`RecordStore`], with exclusive locks, shared locks and permits. Clones share one cache of
+/// records.
 pub struct RecordBackend<S: RecordStore>(pub(super) Arc<RecordUpdater<S>>);
 
 impl<S: RecordStore> fmt::Debug for RecordBackend<S> {
@@ -194,8 +195,8 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
 pub(super) fn lock_info<V>(key: &LockKey, snapshot: &Snapshot<V>, view: &ExpiryView) -> LockInfo {
     let since = |entry: &Entry| Some(SystemTime::UNIX_EPOCH + Duration::from_micros(entry.since));
     let mut info = LockInfo::free(key.clone());
-    // Show the last token only if the key has a record. Without a record, some stores return the largest token of any removed
-    // record, and that token may belong to another key.
+    // Show the last token only if the key has a record. Without a record, some stores return the largest token of any
+    // removed record, and that token may belong to another key.
     let has_token = snapshot.version.is_some() && snapshot.record.last_token > 0;
     info.last_token = has_token.then_some(FencingToken(snapshot.record.last_token));
     for Holder { entry, token, floor: _, expires } in &snapshot.record.holders {

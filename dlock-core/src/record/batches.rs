@@ -8,7 +8,8 @@ use futures_util::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Each kind has a batcher of its own, so a batch that hangs delays no other kind. That matters most to renewals (rule K5).
+/// Each kind has a batcher of its own, so a batch that hangs delays no other kind. That matters most to renewals (rule
+/// K5).
 #[derive(Debug)]
 pub(super) struct Batches<S: RecordStore> {
     pub(super) reads: Batcher<S, Read>,

@@ -4,8 +4,8 @@ use super::{RecordBackend, RecordStore};
 use crate::{Capabilities, Result, StoreUrl};
 use async_trait::async_trait;
 
-/// A [`RecordStore`] that a URL can specify. Its backend gets [`RecordBackend::connect`] and [`RecordBackend::CAPABILITIES`], like
-/// the backend of a [`SessionStore`](crate::session::SessionStore).
+/// A [`RecordStore`] that a URL can specify. Its backend gets [`RecordBackend::connect`] and
+/// [`RecordBackend::CAPABILITIES`], like the backend of a [`SessionStore`](crate::session::SessionStore).
 #[async_trait]
 pub trait Connect: RecordStore + Sized {
     /// The store's capabilities with the default settings.
@@ -25,7 +25,8 @@ impl<S: Connect> RecordBackend<S> {
     /// Cancel-safe.
     ///
     /// # Errors
-    /// Fails if the URL is invalid, if the store does not answer or refuses the user, or if `dlock init` has not prepared the store.
+    /// Fails if the URL is invalid, if the store does not answer or refuses the user, or if `dlock init` has not
+    /// prepared the store.
     pub async fn connect(url: &StoreUrl) -> Result<Self> {
         S::connect(url).await.map(Self::with_store)
     }

@@ -32,7 +32,8 @@ pub struct Entry {
     pub ttl_ms: u64,
     /// A human-readable name for the client.
     pub label: String,
-    /// When the client started holding or waiting for the lock, in microseconds since the Unix epoch. This time is used only for display.
+    /// When the client started holding or waiting for the lock, in microseconds since the Unix epoch. This time is
+    /// used only for display.
     pub since: u64,
     /// How many fencing tokens the lease has: see [`Request::tokens`](crate::Request::tokens).
     #[serde(default = "one", skip_serializing_if = "is_one")]
@@ -97,7 +98,8 @@ pub struct Waiter {
     /// The waiter's id, mode, TTL and other data.
     #[serde(flatten)]
     pub entry: Entry,
-    /// When the waiter's queue entry expires. If the waiter gets the lock, its lease also expires at this time (rule E6).
+    /// When the waiter's queue entry expires. If the waiter gets the lock, its lease also expires at this time (rule
+    /// E6).
     pub alive_until: StoreTime,
 }
 
@@ -112,7 +114,8 @@ struct Written<'a> {
     queue: Vec<StoredWaiter<'a>>,
 }
 
-/// Earlier releases grant a permit by the waiter's `mode` alone. So that field has the smallest limit up to this waiter (rule L2).
+/// Earlier releases grant a permit by the waiter's `mode` alone. So that field has the smallest limit up to this waiter
+/// (rule L2).
 #[derive(Serialize, Deserialize)]
 struct StoredWaiter<'a> {
     #[serde(flatten)]
@@ -226,13 +229,14 @@ impl Record {
     /// Reads a record from the output of [`encode`](Self::encode).
     ///
     /// # Errors
-    /// [`ErrorKind::Corrupt`] if the bytes are not a record, and [`ErrorKind::Unsupported`] if a newer version of dlock wrote the
-    /// record (rule E8).
+    /// [`ErrorKind::Corrupt`] if the bytes are not a record, and [`ErrorKind::Unsupported`] if a newer version of dlock
+    /// wrote the record (rule E8).
     pub fn decode(bytes: &[u8]) -> Result<Self, Error> {
         // The parser's own error would quote the data, which may be another program's secret.
         let corrupt = || {
-            let message = "the data that the store has under this key is not a lock record; remove the data if it is not needed, \
-                           but if it is another library's lock, use another key, and hold both locks for as long as that library runs";
+            let message = "the data that the store has under this key is not a lock record; remove the data if it is \
+                           not needed, but if it is another library's lock, use another key, and hold both locks for \
+                           as long as that library runs";
             Error::new(ErrorKind::Corrupt, message)
         };
         let document = serde_json::from_slice::<ReadDocument>(bytes);
@@ -242,7 +246,8 @@ impl Record {
         };
         if v > FORMAT {
             let message = format!(
-                "a newer version of dlock wrote this lock record, in format {v}; update this client, which reads up to format {FORMAT}"
+                "a newer version of dlock wrote this lock record, in format {v}; update this client, which reads up \
+                 to format {FORMAT}"
             );
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
@@ -264,7 +269,8 @@ impl Record {
         self.holders.iter().find(|holder| holder.entry.id == *id)
     }
 
-    /// The entry directly in front of a waiter: the waiter before it, or the newest holder. `None` if the queue has no such waiter.
+    /// The entry directly in front of a waiter: the waiter before it, or the newest holder. `None` if the queue has no
+    /// such waiter.
     pub fn in_front_of(&self, waiter: &HolderId) -> Option<&Entry> {
         let position = self.queue.iter().position(|other| other.entry.id == *waiter)?;
         self.entries().take(self.holders.len() + position).last().map(|(entry, _)| entry)

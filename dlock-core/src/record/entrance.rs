@@ -49,8 +49,8 @@ struct GateReply<S: RecordStore> {
 }
 
 impl<S: RecordStore> GateReply<S> {
-    /// Whether a take has failed outside an open gate, and the lock changes hands quickly. If the record allowed the take, another client
-    /// has just used the lock (rule G2).
+    /// Whether a take has failed outside an open gate, and the lock changes hands quickly. If the record allowed the
+    /// take, another client has just used the lock (rule G2).
     fn shows_contention(&self, request: &Request) -> bool {
         let Entered { gate, is_closed, snapshot: Snapshot { record, .. } } = &self.entered;
         let was_just_used = if record.is_idle() {
@@ -88,8 +88,8 @@ impl<S: RecordStore> RecordUpdater<S> {
         Ok(Entrance::Record(None))
     }
 
-    /// First asks without waiting, so that a free lock gets its whole TTL, and a caller learns at once who holds a busy one.
-    /// That request takes the gate only if the lock was busy at this client's last request (rule G5).
+    /// First asks without waiting, so that a free lock gets its whole TTL, and a caller learns at once who holds a busy
+    /// one. That request takes the gate only if the lock was busy at this client's last request (rule G5).
     ///
     /// `in_vain` is how long the request has waited at its last visit.
     async fn visit(
@@ -173,8 +173,8 @@ impl<S: RecordStore> RecordUpdater<S> {
         }))
     }
 
-    /// Asks for a lease that expires `ttl` from now, however long the request waits (rule E6). Without `gates`, the request only
-    /// tests the gate, and may share its statement with those for other locks.
+    /// Asks for a lease that expires `ttl` from now, however long the request waits (rule E6). Without `gates`, the
+    /// request only tests the gate, and may share its statement with those for other locks.
     async fn take(
         &self,
         gates: Option<&dyn Gates<S::Version>>,
@@ -210,7 +210,8 @@ fn has_just_changed_hands(record: &Record, view: &ExpiryView) -> bool {
     Duration::from_micros(view.now.unix_micros.abs_diff(record.last_token)) < LONGEST_HOLD * 2
 }
 
-/// How long a request usually waits at the gate. A third of its lease must be left, and a frozen holder may delay it only until its expiry.
+/// How long a request usually waits at the gate. A third of its lease must be left, and a frozen holder may delay it
+/// only until its expiry.
 fn patience(record: &Record, view: &ExpiryView, ttl: Duration) -> Duration {
     let ends = record.holders.iter().map(|holder| (holder.expires + view.margin).since(view.now.earliest));
     // A holder whose lease came from a long wait has little time left, but will pass the gate on soon.
@@ -218,7 +219,8 @@ fn patience(record: &Record, view: &ExpiryView, ttl: Duration) -> Duration {
     frozen.fold(ttl * 2 / 3, Duration::min)
 }
 
-/// How long a waiter in the record's queue keeps the gate. While holds are short, the others stay behind the gate, and the queue empties.
+/// How long a waiter in the record's queue keeps the gate. While holds are short, the others stay behind the gate, and
+/// the queue empties.
 pub(super) fn time_to_keep(record: &Record, view: &ExpiryView) -> Duration {
     LONGEST_HOLD.saturating_sub(super::planner::age_of_newest_lease(record, view))
 }

@@ -14,7 +14,8 @@ pub struct ExpiryView {
     pub now: StoreNow,
     /// How long other clients wait after a lease's expiry time before they take over the lock (rule C4).
     pub margin: Duration,
-    /// Entries that count as expired regardless of their expiry time. Their owners have exited, or have not renewed them for a full TTL.
+    /// Entries that count as expired regardless of their expiry time. Their owners have exited, or have not renewed
+    /// them for a full TTL.
     pub expired: Vec<HolderId>,
     /// Entries that count as alive because their expiry time can't be compared with the store's clock.
     pub alive: Vec<HolderId>,
@@ -26,8 +27,8 @@ impl ExpiryView {
     }
 }
 
-/// Decides which entries of a record have expired. The tracker does no I/O and reads no clock, so that the model checker can
-/// simulate time.
+/// Decides which entries of a record have expired. The tracker does no I/O and reads no clock, so that the model
+/// checker can simulate time.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[doc(hidden)]
 pub struct ExpiryTracker {
@@ -37,13 +38,13 @@ pub struct ExpiryTracker {
     /// Whether the store's replies to writes contain the time.
     replies_have_time: bool,
     margin: Duration,
-    /// Entries whose expiry time can't be compared with the store's clock. Each value holds an expiry time and the moment when this
-    /// client first saw that time.
+    /// Entries whose expiry time can't be compared with the store's clock. Each value holds an expiry time and the
+    /// moment when this client first saw that time.
     unchanged: BTreeMap<(LockKey, HolderId), (StoreTime, Moment)>,
 }
 
-/// Before writing a lease, the client reads the store's clock again if the last reading is older than this. Otherwise, the
-/// estimated time could be so inaccurate that the new lease would last minutes too long.
+/// Before writing a lease, the client reads the store's clock again if the last reading is older than this. Otherwise,
+/// the estimated time could be so inaccurate that the new lease would last minutes too long.
 const MAX_READING_AGE: Duration = Duration::from_secs(3_600);
 /// The maximum number of entries in [`ExpiryTracker::unchanged`].
 const MAX_UNCHANGED: usize = 4096;
@@ -74,8 +75,9 @@ impl ExpiryTracker {
 
     /// Whether the client may now write a lease with this TTL. If not, the client must first read the store's clock.
     ///
-    /// If the store's clock has jumped, a new lease could get a wrong expiry time. The client therefore needs a recent clock reading
-    /// (rule C3). If the store does not report its time after each write, the last clock reading must be less than one TTL old.
+    /// If the store's clock has jumped, a new lease could get a wrong expiry time. The client therefore needs a recent
+    /// clock reading (rule C3). If the store does not report its time after each write, the last clock reading must
+    /// be less than one TTL old.
     pub fn can_write_lease(&self, ttl: Duration, now: Moment) -> bool {
         let max_age = if self.replies_have_time { MAX_READING_AGE } else { ttl };
         self.clock.now(now).is_some() && now.since(self.last_reading) < max_age
@@ -94,7 +96,8 @@ impl ExpiryTracker {
                 end > store_now.latest + entry.ttl() + uncertainty || snapshot.other_clock.contains(&entry.id);
             let leap = self.clock.leap_within(entry.ttl() * 2, now);
             if is_other_clock || leap.is_some() {
-                // Nobody renews a finished job, so it ends at its time as the clock would show it without the jump (rule P3).
+                // Nobody renews a finished job, so it ends at its time as the clock would show it without the jump
+                // (rule P3).
                 let is_job = !is_other_clock && entry.label.starts_with(label::FINISHED);
                 let has_ended = is_job && store_now.earliest > end + self.margin + leap.unwrap_or_default();
                 let list = match has_ended || self.record_end(key, &entry.id, end, entry.ttl(), now) {
@@ -107,8 +110,8 @@ impl ExpiryTracker {
         Some(view)
     }
 
-    /// Records an entry's expiry time, and returns whether the entry has expired. An entry counts as expired after a full TTL without a
-    /// renewal (rule C2).
+    /// Records an entry's expiry time, and returns whether the entry has expired. An entry counts as expired after a
+    /// full TTL without a renewal (rule C2).
     fn record_end(&mut self, key: &LockKey, id: &HolderId, end: StoreTime, ttl: Duration, now: Moment) -> bool {
         let name = (key.clone(), id.clone());
         if let Some((seen, since)) = self.unchanged.get(&name)
@@ -124,8 +127,8 @@ impl ExpiryTracker {
         false
     }
 
-    /// The time at which a holder must treat its lease as expired. `sent` is the moment when the holder sent its last successful
-    /// request.
+    /// The time at which a holder must treat its lease as expired. `sent` is the moment when the holder sent its last
+    /// successful request.
     ///
     /// The result is `sent + ttl - drift` (rule V1), capped at the lease's expiry time on the store's clock (rule C3).
     pub fn valid_until(&self, holder: &Holder, sent: Moment, ttl: Duration, now: Moment) -> Moment {

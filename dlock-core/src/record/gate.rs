@@ -1,6 +1,7 @@
 //! No API: how `dlock-sql` lets its server order the waiters (rules G1 to G5).
 //!
-//! A *gate* is a lock of the server in front of a record. Only the record grants the lock, so a gate that opens too early only costs time.
+//! A *gate* is a lock of the server in front of a record. Only the record grants the lock, so a gate that opens too
+//! early only costs time.
 
 use super::{Change, Entry, Holder, Record, Snapshot, StoreTime, SwapOutcome};
 use crate::{LockKey, Moment, Result};
@@ -9,7 +10,8 @@ use futures_util::future::join_all;
 use std::fmt;
 use std::time::Duration;
 
-/// How long a client keeps a gate for one hold. Behind a longer hold, the waiters move into the record's queue (rule G3).
+/// How long a client keeps a gate for one hold. Behind a longer hold, the waiters move into the record's queue (rule
+/// G3).
 pub const LONGEST_HOLD: Duration = Duration::from_millis(200);
 
 /// On PostgreSQL, each take of a batch needs a place in the server's table of locks, which the application shares.
@@ -19,15 +21,16 @@ pub const MAX_TAKES: usize = 60;
 /// The gates of a store. `V` is the version of a record.
 #[async_trait]
 pub trait Gates<V: Send + 'static>: Send + Sync {
-    /// Sends one request that passes the key's gate, and then carries out `take`. Returns `None` if the request has changed nothing and
-    /// has read nothing, for example because the client has no connection to spare.
+    /// Sends one request that passes the key's gate, and then carries out `take`. Returns `None` if the request has
+    /// changed nothing and has read nothing, for example because the client has no connection to spare.
     ///
     /// # Cancel safety
     /// If the future is dropped, the store may still carry out `take`.
     async fn enter(&self, take: &Take, visit: &Visit) -> Result<Option<Entered<V>>>;
 
-    /// Like [`enter`](Self::enter) without a wait, but only tests each gate, and leaves it open (rule G5). Returns the replies in the same
-    /// order. It may leave a take undone, for example if another transaction has locked the record.
+    /// Like [`enter`](Self::enter) without a wait, but only tests each gate, and leaves it open (rule G5). Returns the
+    /// replies in the same order. It may leave a take undone, for example if another transaction has locked the
+    /// record.
     async fn take_where_open(&self, takes: &[(Take, Visit)]) -> Result<Vec<Result<Option<Entered<V>>>>> {
         let mut requests = Vec::new();
         for (take, visit) in takes {
@@ -43,14 +46,15 @@ pub trait Gates<V: Send + 'static>: Send + Sync {
     }
 }
 
-/// A gate that this client has passed. It opens for the next waiter after [`LONGEST_HOLD`], or when this value is dropped.
+/// A gate that this client has passed. It opens for the next waiter after [`LONGEST_HOLD`], or when this value is
+/// dropped.
 #[async_trait]
 pub trait Gate<V>: fmt::Debug + Send + Sync {
     /// Changes the time at which the gate opens.
     fn keep_until(&self, until: Moment);
 
-    /// Like [`RecordStore::swap`](super::RecordStore::swap), but the write does not stop other clients' takes (rule G2). Returns `None` if
-    /// nothing was sent, for example because the gate has opened.
+    /// Like [`RecordStore::swap`](super::RecordStore::swap), but the write does not stop other clients' takes (rule
+    /// G2). Returns `None` if nothing was sent, for example because the gate has opened.
     async fn swap(&self, change: &Change<V>, then: Then) -> Option<Result<SwapOutcome<V>>>;
 }
 
@@ -131,7 +135,8 @@ impl Take {
         Self { entry, expires, sent }
     }
 
-    /// What the store must write at the time `now`, if anything. `changed` is the time of the last write that used no gate.
+    /// What the store must write at the time `now`, if anything. `changed` is the time of the last write that used no
+    /// gate.
     pub fn apply(&self, record: &Record, changed: StoreTime, now: StoreTime) -> Option<Record> {
         let is_free = record.is_idle() && record.last_exclusive == record.last_token && record.last_token < now.0;
         (is_free && changed < self.sent && now < self.expires).then(|| {

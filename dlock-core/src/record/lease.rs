@@ -19,8 +19,8 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// If a waiter has changed the record, a renewal needs a refused write, a read and another write. The waiter may come between
-/// those two once more, before it sees that the renewal is late (rule E7).
+/// If a waiter has changed the record, a renewal needs a refused write, a read and another write. The waiter may come
+/// between those two once more, before it sees that the renewal is late (rule E7).
 const REQUESTS_PER_RENEWAL: u32 = 5;
 
 pub(super) struct RecordLease<S: RecordStore> {
@@ -81,7 +81,8 @@ impl<S: RecordStore> RecordLease<S> {
                     deadline.extend(now, updater.valid_until(&holder, renewed.sent, ttl))
                 }
                 _ => {
-                    // Once the holder has started releasing the lock, a missing entry does not count as a lost lock (rule R4).
+                    // Once the holder has started releasing the lock, a missing entry does not count as a lost lock
+                    // (rule R4).
                     if state.is_held() {
                         deadline.mark_gone(now);
                     }

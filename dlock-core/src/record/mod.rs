@@ -1,10 +1,12 @@
-//! Locks for stores that have no built-in locking, such as DynamoDB, object stores, SQL databases, local files and memory.
+//! Locks for stores that have no built-in locking, such as DynamoDB, object stores, SQL databases, local files and
+//! memory.
 //!
 //! The store must support compare-and-swap: a write that succeeds only if no other client has changed the value.
 //!
 //! # The record
 //!
-//! The store keeps one small JSON document per lock, its [`Record`]. Here, `api-1` holds the lock and `api-2` waits for it:
+//! The store keeps one small JSON document per lock, its [`Record`]. Here, `api-1` holds the lock and `api-2` waits for
+//! it:
 //!
 //! ```
 //! use dlock_core::record::Record;
@@ -31,16 +33,17 @@
 //!
 //! # How the record changes
 //!
-//! To update a record, a client reads it, computes the new contents, and writes them back with a compare-and-swap. After a
-//! conflict with another client, the client starts over with the latest record.
+//! To update a record, a client reads it, computes the new contents, and writes them back with a compare-and-swap.
+//! After a conflict with another client, the client starts over with the latest record.
 //!
-//! - **Acquire.** If the lock is free, the client adds itself to `holders`. Otherwise, the client adds itself to the end of `queue` and
-//!   polls the record, more often if the queue moves quickly. It also reads the record after each notification.
+//! - **Acquire.** If the lock is free, the client adds itself to `holders`. Otherwise, the client adds itself to the
+//!   end of `queue` and polls the record, more often if the queue moves quickly. It also reads the record after each
+//!   notification.
 //! - **Renewal.** A holder extends its `expires` time, and a waiter extends its `alive_until` time.
-//! - **Release.** In a single write, the holder removes itself and moves the first waiter from `queue` to `holders`. The waiter
-//!   sees the change when it reads the record.
-//! - **Expiry.** Each write also removes expired entries and moves the next waiters to `holders`. A waiter sends its request
-//!   again when the holder's lease expires.
+//! - **Release.** In a single write, the holder removes itself and moves the first waiter from `queue` to `holders`.
+//!   The waiter sees the change when it reads the record.
+//! - **Expiry.** Each write also removes expired entries and moves the next waiters to `holders`. A waiter sends its
+//!   request again when the holder's lease expires.
 
 // Source files:
 //

@@ -1,5 +1,5 @@
-//! Decides what a client does next with a record. [`plan_update`] plans a change, and [`time_to_next_read`] tells a waiter when
-//! to read the record again.
+//! Decides what a client does next with a record. [`plan_update`] plans a change, and [`time_to_next_read`] tells a
+//! waiter when to read the record again.
 
 use super::{Entry, ExpiryView, Holder, Record, StoreTime};
 use crate::types::label;
@@ -28,8 +28,9 @@ pub enum UpdatePlan<T> {
 
 /// Applies `transition` to a copy of the record, and returns what to do next.
 ///
-/// `was_read` is `false` if the record comes from the cache. If `always_write` is `true`, the record is written even if it has
-/// not changed. The record then gets a new version, so that an earlier write that is still in flight fails (rule R3).
+/// `was_read` is `false` if the record comes from the cache. If `always_write` is `true`, the record is written even if
+/// it has not changed. The record then gets a new version, so that an earlier write that is still in flight fails (rule
+/// R3).
 #[doc(hidden)]
 pub fn plan_update<T>(
     record: &Record,
@@ -40,7 +41,8 @@ pub fn plan_update<T>(
     let mut next = record.clone();
     let answer = transition(&mut next);
     if next == *record && !always_write {
-        // No change is needed. If the record came from the cache, it may be outdated, so read it from the store to be sure (rule E4).
+        // No change is needed. If the record came from the cache, it may be outdated, so read it from the store to be
+        // sure (rule E4).
         return if was_read { UpdatePlan::Answer(answer) } else { UpdatePlan::Read };
     }
     let waiters = record.queue.iter().map(|waiter| &waiter.entry.id);
@@ -48,8 +50,8 @@ pub fn plan_update<T>(
     UpdatePlan::Write { next, granted, answer }
 }
 
-/// How long a waiter may pause before it reads the record again. `None` if the waiter must update the record now, because its
-/// queue entry is gone or another entry has expired.
+/// How long a waiter may pause before it reads the record again. `None` if the waiter must update the record now,
+/// because its queue entry is gone or another entry has expired.
 #[doc(hidden)]
 pub fn time_to_next_read(record: &Record, waiter: &HolderId, view: &ExpiryView) -> Option<Duration> {
     let position = record.queue.iter().position(|other| other.entry.id == *waiter)?;
@@ -58,8 +60,9 @@ pub fn time_to_next_read(record: &Record, waiter: &HolderId, view: &ExpiryView) 
     if updated != *record {
         return None;
     }
-    // A waiter in front may get the lock and then crash. Its lease ends at the expiry time of its queue entry (rule E6). Consider
-    // only the first and the nearest waiter. Otherwise, one waiter with a short TTL would make the whole queue read often.
+    // A waiter in front may get the lock and then crash. Its lease ends at the expiry time of its queue entry (rule
+    // E6). Consider only the first and the nearest waiter. Otherwise, one waiter with a short TTL would make the
+    // whole queue read often.
     let in_front = [record.queue[..position].first(), record.queue[..position].last()];
     let in_front = in_front.into_iter().flatten().map(|other| (&other.entry, other.alive_until));
     let holders = record.holders.iter().map(|holder| (&holder.entry, holder.expires + view.margin));
@@ -74,8 +77,8 @@ pub fn time_to_next_read(record: &Record, waiter: &HolderId, view: &ExpiryView) 
 
 /// How long after its last refresh a waiter refreshes a queue entry that lasts for `ttl`.
 ///
-/// A holder on a slow link can renew only between two refreshes. So while a renewal is late, the waiter leaves itself only the time for one
-/// request (rule E7).
+/// A holder on a slow link can renew only between two refreshes. So while a renewal is late, the waiter leaves itself
+/// only the time for one request (rule E7).
 pub(super) fn refresh_interval(record: &Record, view: &ExpiryView, ttl: Duration) -> Duration {
     let is_late = |holder: &Holder| {
         let is_parked = [label::TICKET, label::FINISHED].iter().any(|mark| holder.entry.label.starts_with(mark));
@@ -84,7 +87,8 @@ pub(super) fn refresh_interval(record: &Record, view: &ExpiryView, ttl: Duration
     if record.holders.iter().any(is_late) { ttl.saturating_sub(OP_TIMEOUT).max(ttl / 3) } else { ttl / 3 }
 }
 
-/// Estimates how fast a queue moves. A polling waiter uses the estimate to read the record soon after it is granted the lock.
+/// Estimates how fast a queue moves. A polling waiter uses the estimate to read the record soon after it is granted the
+/// lock.
 #[derive(Debug, Default)]
 pub(super) struct QueueSpeed {
     /// When the waiter joined the queue, and its position at that time. The first waiter has position 1.
@@ -97,8 +101,8 @@ pub(super) struct QueueSpeed {
 const SHORTEST_PAUSE: Duration = Duration::from_millis(1);
 
 impl QueueSpeed {
-    /// How long the waiter may pause before its next read: half of the time that it probably still has to wait. While the queue
-    /// stands still, each pause is longer than the previous one.
+    /// How long the waiter may pause before its next read: half of the time that it probably still has to wait. While
+    /// the queue stands still, each pause is longer than the previous one.
     pub(super) fn pause(&mut self, record: &Record, waiter: &HolderId, view: &ExpiryView, now: Moment) -> Duration {
         let index = record.queue.iter().position(|other| other.entry.id == *waiter).unwrap_or_default();
         let position = u32::try_from(index + 1).unwrap_or(u32::MAX);
@@ -112,8 +116,8 @@ impl QueueSpeed {
     }
 }
 
-/// How long a polling waiter sleeps behind a lease of this age, if that is much longer than the `usual` interval. The lock then stays
-/// unused for at most an eighth of the time for which it was held.
+/// How long a polling waiter sleeps behind a lease of this age, if that is much longer than the `usual` interval. The
+/// lock then stays unused for at most an eighth of the time for which it was held.
 pub(super) fn pause_behind_long_hold(age: Duration, usual: Duration, longest: Duration) -> Option<Duration> {
     Some(longest.min(age / 8)).filter(|pause| *pause > usual.saturating_mul(2))
 }

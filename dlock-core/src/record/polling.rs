@@ -31,16 +31,17 @@ pub struct Polling {
     /// How much the clocks of the store's servers may differ: see
     /// [`RecordStore::clock_margin`](super::RecordStore::clock_margin).
     pub clock_margin: Duration,
-    /// How much the time in a reply may differ from the store's clock. If the time comes from the `Date` HTTP header, set
-    /// `granularity` to at least 1.5 s. The header has a resolution of one second, and the servers' clocks may differ. If the
-    /// time in the header can be more than a second old, use a larger value.
+    /// How much the time in a reply may differ from the store's clock. If the time comes from the `Date` HTTP header,
+    /// set `granularity` to at least 1.5 s. The header has a resolution of one second, and the servers' clocks may
+    /// differ. If the time in the header can be more than a second old, use a larger value.
     pub granularity: Duration,
 }
 
 /// How far a server's clock may be ahead of the correct time. A larger error can look like a clock jump (rule C2).
 const CLOCK_DIFFERENCE: Duration = Duration::from_millis(250);
 const MIN_INTERVAL: Duration = Duration::from_millis(10);
-/// The longest poll interval. A waiter must refresh its queue entry every 5 s, and jitter can make each interval 25% longer.
+/// The longest poll interval. A waiter must refresh its queue entry every 5 s, and jitter can make each interval 25%
+/// longer.
 const MAX_INTERVAL: Duration = Duration::from_secs(4);
 const MAX_MARGIN: Duration = Duration::from_secs(3_600);
 /// The minimum TTL, in poll intervals. A waiter must poll at least three times per TTL.
@@ -52,9 +53,9 @@ impl Polling {
     /// The URL parameters that [`with_url`](Self::with_url) reads.
     pub const PARAMETERS: [&str; 2] = ["poll", "clock_margin"];
 
-    /// The [`max_queue`](super::RecordStore::max_queue) of a store that limits each record to one write per second. Each waiter
-    /// writes to the record every 5 s. The store accepts five writes in that time, which is enough for three waiters and two lease
-    /// renewals.
+    /// The [`max_queue`](super::RecordStore::max_queue) of a store that limits each record to one write per second.
+    /// Each waiter writes to the record every 5 s. The store accepts five writes in that time, which is enough for
+    /// three waiters and two lease renewals.
     pub const SLOW_MAX_QUEUE: usize = 3;
 
     /// Applies the parameters `poll` and `clock_margin` of a URL. The margin can't be smaller than the default.
@@ -85,8 +86,8 @@ impl Polling {
 
     /// Pauses for one poll interval, plus up to a quarter at random, so that clients do not poll at the same time.
     ///
-    /// To implement [`RecordStore::wait_for_change`](super::RecordStore::wait_for_change), call `pause` and ignore the `at_most`
-    /// parameter. Waiters then poll at least three times per TTL.
+    /// To implement [`RecordStore::wait_for_change`](super::RecordStore::wait_for_change), call `pause` and ignore the
+    /// `at_most` parameter. Waiters then poll at least three times per TTL.
     ///
     /// # Cancel safety
     /// Cancel-safe.

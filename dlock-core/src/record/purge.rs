@@ -17,26 +17,28 @@ use tokio::task::JoinSet;
 /// The conformance suite tests this trait only if the harness implements `Harness::purging_store`.
 #[async_trait]
 pub trait Purge: RecordStore {
-    /// Reads the records under `prefix` that no client has written for `unused_for` on the store's clock. Each snapshot needs a clock
-    /// reading, even if the store has [`read_clock`](RecordStore::read_clock). Leave out notes, and records that can't be decoded. If a
-    /// request fails, return its error. The caller deletes records while the scan runs.
+    /// Reads the records under `prefix` that no client has written for `unused_for` on the store's clock. Each snapshot
+    /// needs a clock reading, even if the store has [`read_clock`](RecordStore::read_clock). Leave out notes, and
+    /// records that can't be decoded. If a request fails, return its error. The caller deletes records while the
+    /// scan runs.
     ///
-    /// Every write counts, also one that changes only the version: it may have withdrawn a request that is still in flight (rule R3).
-    /// So each write must store its time, unless the server does that.
+    /// Every write counts, also one that changes only the version: it may have withdrawn a request that is still in
+    /// flight (rule R3). So each write must store its time, unless the server does that.
     fn scan_unused(
         &self,
         prefix: &str,
         unused_for: Duration,
     ) -> BoxStream<'static, Result<(LockKey, Snapshot<Self::Version>)>>;
 
-    /// Deletes a record if it still has this version, in one atomic step. Returns whether it did. The note of the same name stays.
+    /// Deletes a record if it still has this version, in one atomic step. Returns whether it did. The note of the same
+    /// name stays.
     ///
     /// # Errors
     /// [`ErrorKind::Unsupported`] if the server can't do that.
     async fn delete(&self, key: &LockKey, version: &Self::Version) -> Result<bool>;
 
-    /// No API. Deletes each record as [`delete`](Self::delete) does, and returns how many it has deleted. It may skip a record that another
-    /// transaction has locked. It ends at the first error, also at one of the stream.
+    /// No API. Deletes each record as [`delete`](Self::delete) does, and returns how many it has deleted. It may skip a
+    /// record that another transaction has locked. It ends at the first error, also at one of the stream.
     #[doc(hidden)]
     async fn delete_all(&self, records: BoxStream<'_, Result<(LockKey, Self::Version)>>) -> Result<u64> {
         let deletions = records.map_ok(|(key, version)| async move { self.delete(&key, &version).await });
@@ -45,8 +47,8 @@ pub trait Purge: RecordStore {
     }
 }
 
-/// Deletes the records of unused locks, once or in the background. The background task ends with the last clone, so keep the value
-/// in your store. The compiler warns if you drop it at once:
+/// Deletes the records of unused locks, once or in the background. The background task ends with the last clone, so
+/// keep the value in your store. The compiler warns if you drop it at once:
 ///
 /// ```compile_fail
 /// # #![deny(unused_must_use)]
@@ -72,8 +74,8 @@ impl Purger {
     /// A record stays at least this long, so that it stops late requests (rule R3).
     pub const MIN_UNUSED: Duration = Duration::from_secs(3_600);
 
-    /// Reads the parameter `purge_after`. Its unit `M` means months, because no record may be purged after minutes. Returns `None` if
-    /// the URL [is read-only](StoreUrl::is_read_only).
+    /// Reads the parameter `purge_after`. Its unit `M` means months, because no record may be purged after minutes.
+    /// Returns `None` if the URL [is read-only](StoreUrl::is_read_only).
     ///
     /// # Errors
     /// [`ErrorKind::InvalidConfig`] unless the value is a duration of at least [`MIN_UNUSED`](Self::MIN_UNUSED).
@@ -84,14 +86,15 @@ impl Purger {
         })?;
         if after.is_some_and(|after| after < Self::MIN_UNUSED) {
             return Err(Error::invalid_config(
-                "the parameter purge_after is too short, because a late request could bring an old token back; use 1h or more",
+                "the parameter purge_after is too short, because a late request could bring an old token back; use 1h \
+                 or more",
             ));
         }
         Ok(after.filter(|_| !url.is_read_only()))
     }
 
-    /// Starts a task that purges within a second, and then four to eight times per `unused_for`, but at least daily. `store` must not
-    /// contain the returned value, or the task would never end.
+    /// Starts a task that purges within a second, and then four to eight times per `unused_for`, but at least daily.
+    /// `store` must not contain the returned value, or the task would never end.
     ///
     /// # Panics
     /// Panics outside a tokio runtime.
@@ -102,8 +105,8 @@ impl Purger {
         this
     }
 
-    /// Calls [`start`](Self::start) for the URL's `prefix`, if the URL has `purge_after`. Keep the result in the store that you give to
-    /// the backend, and pass a copy without it as `store`.
+    /// Calls [`start`](Self::start) for the URL's `prefix`, if the URL has `purge_after`. Keep the result in the store
+    /// that you give to the backend, and pass a copy without it as `store`.
     ///
     /// # Errors
     /// The errors of [`after_of`](Self::after_of).
@@ -118,8 +121,8 @@ impl Purger {
         locked(&self.task).abort_all();
     }
 
-    /// Deletes the records under `prefix` that nobody has used for `unused_for` (at least an hour), and returns their number. A record
-    /// with an expired entry stays until a later call, at least its TTL later.
+    /// Deletes the records under `prefix` that nobody has used for `unused_for` (at least an hour), and returns their
+    /// number. A record with an expired entry stays until a later call, at least its TTL later.
     ///
     /// # Cancel safety
     /// Cancel-safe: the records that were not deleted stay for the next call.
@@ -187,8 +190,8 @@ impl ClockReading {
     }
 }
 
-/// Whether all entries have ended long ago, and the store's clock has passed the last token. The first token of a new record comes
-/// from that clock (rule F1).
+/// Whether all entries have ended long ago, and the store's clock has passed the last token. The first token of a new
+/// record comes from that clock (rule F1).
 fn is_over(record: &Record, reading: &ClockReading, unused_for: Duration) -> bool {
     record.last_token < reading.unix_micros && record.entries().all(|(_, end)| reading.at > end + unused_for)
 }

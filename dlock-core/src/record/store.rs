@@ -8,16 +8,17 @@ use futures_core::stream::BoxStream;
 use std::fmt;
 use std::time::Duration;
 
-/// A store that keeps one [`Record`] per key and can replace it by compare-and-swap. [`RecordBackend`](super::RecordBackend)
-/// turns the store into a [`LockBackend`](crate::LockBackend).
+/// A store that keeps one [`Record`] per key and can replace it by compare-and-swap.
+/// [`RecordBackend`](super::RecordBackend) turns the store into a [`LockBackend`](crate::LockBackend).
 ///
-/// dlock may drop the futures of `read`, `wait_for_change` and `scan` at any time. dlock never drops the futures of `swap` and
-/// `swap_many`, so these methods must return no later than [`Change::answer_by`].
+/// dlock may drop the futures of `read`, `wait_for_change` and `scan` at any time. dlock never drops the futures of
+/// `swap` and `swap_many`, so these methods must return no later than [`Change::answer_by`].
 #[async_trait]
 pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
-    /// The version of a record. **A key never has the same version twice** (rule E2), even after its record is removed or an older copy
-    /// is restored. Use [`random_id`](crate::backend::random_id), or a revision number that the store never reuses. A counter inside the record is not enough,
-    /// because it would repeat earlier values after a restore.
+    /// The version of a record. **A key never has the same version twice** (rule E2), even after its record is removed
+    /// or an older copy is restored. Use [`random_id`](crate::backend::random_id), or a revision number that the
+    /// store never reuses. A counter inside the record is not enough, because it would repeat earlier values after
+    /// a restore.
     type Version: Clone + fmt::Debug + PartialEq + Send + Sync + 'static;
 
     /// A short name for errors, metrics and the conformance suite.
@@ -31,26 +32,28 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
         Clock::system()
     }
 
-    /// Reads the store's clock without a request: see [`ClockReading::of_this_machine`]. Implement `read_clock` only if the store
-    /// and all its clients share one machine's clock.
+    /// Reads the store's clock without a request: see [`ClockReading::of_this_machine`]. Implement `read_clock` only if
+    /// the store and all its clients share one machine's clock.
     fn read_clock(&self) -> Option<ClockReading> {
         None
     }
 
-    /// The maximum difference between the clocks of the store's servers, including after a failover (rule C4). With a larger
-    /// margin, clients wait longer before they take over an expired lease. Use at least two seconds if the time comes from the
-    /// `Date` HTTP header.
+    /// The maximum difference between the clocks of the store's servers, including after a failover (rule C4). With a
+    /// larger margin, clients wait longer before they take over an expired lease. Use at least two seconds if the
+    /// time comes from the `Date` HTTP header.
     fn clock_margin(&self) -> Duration {
         Duration::ZERO
     }
 
-    /// Whether the time in the reply to a read may be older than its [`granularity`](ClockReading::granularity) says. dlock then
-    /// computes a holder's deadline from the time in the reply to its write, which must be exact (rule C3).
+    /// Whether the time in the reply to a read may be older than its [`granularity`](ClockReading::granularity) says.
+    /// dlock then computes a holder's deadline from the time in the reply to its write, which must be exact (rule
+    /// C3).
     fn read_times_may_lag(&self) -> bool {
         false
     }
 
-    /// The maximum length of a lock's queue. If the queue is full, new waiters poll the record until there is room (rule E7).
+    /// The maximum length of a lock's queue. If the queue is full, new waiters poll the record until there is room
+    /// (rule E7).
     ///
     /// Each waiter writes the record every few seconds. If the store limits each record to a few writes per second, use
     /// [`Polling::SLOW_MAX_QUEUE`](super::Polling::SLOW_MAX_QUEUE).
@@ -58,14 +61,14 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
         MAX_QUEUE
     }
 
-    /// Whether a request costs more money if its record is larger. Each waiter reads and rewrites the whole queue, so dlock then keeps the
-    /// queue short while the lock stays with one holder (rule E7).
+    /// Whether a request costs more money if its record is larger. Each waiter reads and rewrites the whole queue, so
+    /// dlock then keeps the queue short while the lock stays with one holder (rule E7).
     fn charges_by_size(&self) -> bool {
         false
     }
 
-    /// Returns the notifier that wakes the waiters of this process. All clients of the same store in one process should share one
-    /// notifier.
+    /// Returns the notifier that wakes the waiters of this process. All clients of the same store in one process should
+    /// share one notifier.
     ///
     /// If the store delivers grant notifications from other processes, forward them to [`WaiterNotifier::notify`].
     fn notifier(&self) -> WaiterNotifier {
@@ -78,17 +81,19 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
         None
     }
 
-    /// Like [`origin`](Self::origin), for the entries of parked locks, which outlive this process. A store whose clock starts over, as
-    /// an uptime does, can name the present clock here, and convert the expiry time when it reads the entry.
+    /// Like [`origin`](Self::origin), for the entries of parked locks, which outlive this process. A store whose clock
+    /// starts over, as an uptime does, can name the present clock here, and convert the expiry time when it reads
+    /// the entry.
     fn parked_origin(&self) -> Option<String> {
         None
     }
 
-    /// Reads the record of a key. The result must reflect every confirmed write. dlock stops waiting at `answer_by`, which may be
-    /// [`Moment::MAX`].
+    /// Reads the record of a key. The result must reflect every confirmed write. dlock stops waiting at `answer_by`,
+    /// which may be [`Moment::MAX`].
     ///
     /// # Errors
-    /// [`ErrorKind::Corrupt`](crate::ErrorKind::Corrupt) if the value under this key is not a record: see [`Snapshot::decode`].
+    /// [`ErrorKind::Corrupt`](crate::ErrorKind::Corrupt) if the value under this key is not a record: see
+    /// [`Snapshot::decode`].
     async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<Self::Version>>;
 
     #[doc(hidden)]
@@ -107,15 +112,17 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
     ///
     /// If the change expects a version but the key has no record, return [`SwapOutcome::Conflict`].
     ///
-    /// Don't repeat a write whose reply was lost. If the first attempt succeeded, the second one would report a conflict.
+    /// Don't repeat a write whose reply was lost. If the first attempt succeeded, the second one would report a
+    /// conflict.
     ///
-    /// Keep idle records ([`Record::is_idle`]) in the store. They preserve the last fencing token, and they prevent a delayed request
-    /// from recreating the record (rule R3).
+    /// Keep idle records ([`Record::is_idle`]) in the store. They preserve the last fencing token, and they prevent a
+    /// delayed request from recreating the record (rule R3).
     ///
-    /// A single-machine store has no delayed requests, so it may remove idle records. It then returns `None` as the version.
-    /// To keep fencing tokens unique, such a store must meet two conditions:
+    /// A single-machine store has no delayed requests, so it may remove idle records. It then returns `None` as the
+    /// version. To keep fencing tokens unique, such a store must meet two conditions:
     ///
-    /// - It remembers the largest `last_token` of all removed records, and reports that value for any key without a record.
+    /// - It remembers the largest `last_token` of all removed records, and reports that value for any key without a
+    ///   record.
     /// - It creates a record only if [`Record::first_token`] is larger than this remembered value.
     ///
     /// # Errors
@@ -146,16 +153,17 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
         1
     }
 
-    /// Writes several records, and returns the outcomes in the same order. dlock uses this method for renewals that are due at
-    /// the same time. Several calls may be in flight at once, and must not deadlock.
+    /// Writes several records, and returns the outcomes in the same order. dlock uses this method for renewals that are
+    /// due at the same time. Several calls may be in flight at once, and must not deadlock.
     ///
-    /// If the store can send several changes in one request, override this method and [`max_batch_size`](Self::max_batch_size).
+    /// If the store can send several changes in one request, override this method and
+    /// [`max_batch_size`](Self::max_batch_size).
     ///
-    /// If another transaction has locked a record, return [`SwapOutcome::Conflict`] for it instead of delaying the other changes.
-    /// If that happens twice, dlock sends the change to that record in a separate request.
+    /// If another transaction has locked a record, return [`SwapOutcome::Conflict`] for it instead of delaying the
+    /// other changes. If that happens twice, dlock sends the change to that record in a separate request.
     ///
-    /// Return the present record with each conflict. In a batch, `Conflict(None)` means that the change may have been written, and
-    /// then replaced by another client's.
+    /// Return the present record with each conflict. In a batch, `Conflict(None)` means that the change may have been
+    /// written, and then replaced by another client's.
     ///
     /// # Errors
     /// Fails if the store rejects the request or does not reply. Some records may have been written anyway.
@@ -167,8 +175,9 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
         Ok(outcomes)
     }
 
-    /// The maximum number of records in one call of [`read_many`](Self::read_many) or [`swap_many`](Self::swap_many). If it is more
-    /// than 1, dlock combines all requests that have gathered, and `swap_many` must also accept changes that create a record.
+    /// The maximum number of records in one call of [`read_many`](Self::read_many) or [`swap_many`](Self::swap_many).
+    /// If it is more than 1, dlock combines all requests that have gathered, and `swap_many` must also accept
+    /// changes that create a record.
     fn max_bulk_size(&self) -> usize {
         1
     }
@@ -190,8 +199,9 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
     /// Waits until the record may have changed since version `since`, but no longer than `at_most`.
     ///
     /// If the store has no notifications, sleep for the poll interval, with some random variation. If the
-    /// [`notifier`](Self::notifier) wakes each waiter that gets the lock, polling is not needed, so just sleep for `at_most`. After
-    /// a broken connection, call [`WaiterNotifier::notify_all`], because notifications may have been lost.
+    /// [`notifier`](Self::notifier) wakes each waiter that gets the lock, polling is not needed, so just sleep for
+    /// `at_most`. After a broken connection, call [`WaiterNotifier::notify_all`], because notifications may have
+    /// been lost.
     ///
     /// # Errors
     /// Fails if the store can't be reached. The waiter then reads the record immediately.
@@ -203,19 +213,20 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
         at_most: Duration,
     ) -> Result<()>;
 
-    /// dlock calls this each time a waiter in the queue of `record` begins to pause. If the [`notifier`](Self::notifier) will probably wake
-    /// this waiter at its turn, return how long it may sleep without that. dlock then neither calls
-    /// [`wait_for_change`](Self::wait_for_change) nor reads early.
+    /// dlock calls this each time a waiter in the queue of `record` begins to pause. If the
+    /// [`notifier`](Self::notifier) will probably wake this waiter at its turn, return how long it may sleep
+    /// without that. dlock then neither calls [`wait_for_change`](Self::wait_for_change) nor reads early.
     ///
-    /// Implement this if only some waiters can be woken, for example only those behind a client that sends notifications.
+    /// Implement this if only some waiters can be woken, for example only those behind a client that sends
+    /// notifications.
     fn expect_turn(&self, _key: &LockKey, _waiter: &HolderId, _record: &Record) -> Option<Duration> {
         None
     }
 
     /// How long [`wait_for_change`](Self::wait_for_change) usually sleeps. `None` if waiters are usually notified.
     ///
-    /// If a lock changes hands more than once per interval, its waiters read the record before the interval ends. If the
-    /// capabilities declare more than twice this interval, waiters slow down to that behind a long hold.
+    /// If a lock changes hands more than once per interval, its waiters read the record before the interval ends. If
+    /// the capabilities declare more than twice this interval, waiters slow down to that behind a long hold.
     fn poll_interval(&self) -> Option<Duration> {
         match self.capabilities().wake {
             Wake::Poll(interval) => Some(interval),
@@ -223,8 +234,9 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
         }
     }
 
-    /// Reads all records whose key begins with `prefix`. No character of the prefix is a wildcard. If a record can't be decoded,
-    /// return an error in its place, and continue with the next record. Like a read, a scan must see all earlier writes.
+    /// Reads all records whose key begins with `prefix`. No character of the prefix is a wildcard. If a record can't be
+    /// decoded, return an error in its place, and continue with the next record. Like a read, a scan must see all
+    /// earlier writes.
     fn scan(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<Self::Version>)>>;
 
     /// See [`LockBackend::notes`](crate::LockBackend::notes).
@@ -240,7 +252,8 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
         Ok(Diagnosis::default())
     }
 
-    /// Like [`scan`](Self::scan), but may leave out idle records. Override this method if the store can skip them without sending them.
+    /// Like [`scan`](Self::scan), but may leave out idle records. Override this method if the store can skip them
+    /// without sending them.
     fn scan_used(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<Self::Version>)>> {
         self.scan(prefix)
     }
@@ -287,8 +300,8 @@ pub enum SwapOutcome<V> {
     },
     /// The record does not have the expected version. If the reply contains the current record, return it here.
     Conflict(Option<Snapshot<V>>),
-    /// The store is overloaded, and has refused the write. dlock retries after a pause. If too little time is left for a retry, dlock
-    /// returns this error.
+    /// The store is overloaded, and has refused the write. dlock retries after a pause. If too little time is left for
+    /// a retry, dlock returns this error.
     Throttled(crate::Error),
 }
 
@@ -303,8 +316,8 @@ pub struct Snapshot<V> {
     pub reading: Option<ClockReading>,
     /// Holders and waiters whose process has ended.
     pub dead: Vec<HolderId>,
-    /// Holders and waiters whose expiry time does not come from the store's clock. Such an entry counts as expired after a full TTL
-    /// without a renewal.
+    /// Holders and waiters whose expiry time does not come from the store's clock. Such an entry counts as expired
+    /// after a full TTL without a renewal.
     pub other_clock: Vec<HolderId>,
 }
 

@@ -30,8 +30,8 @@ pub struct ClockReading {
     pub at: StoreTime,
     /// The maximum rounding error in `at`, for example one second if the clock shows only whole seconds.
     pub granularity: Duration,
-    /// The store's wall clock, in microseconds since the Unix epoch. Fencing tokens are derived from this time. In most stores,
-    /// `unix_micros` equals `at`.
+    /// The store's wall clock, in microseconds since the Unix epoch. Fencing tokens are derived from this time. In
+    /// most stores, `unix_micros` equals `at`.
     pub unix_micros: u64,
     /// The local time before the request was sent.
     pub sent: Moment,
@@ -76,8 +76,8 @@ pub struct StoreClock {
     leap: Duration,
 }
 
-/// An estimate of the difference between the store's clock and the local clock, in microseconds. The true difference lies between
-/// `low` and `high`.
+/// An estimate of the difference between the store's clock and the local clock, in microseconds. The true difference
+/// lies between `low` and `high`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Estimate {
     low: i128,
@@ -99,8 +99,8 @@ fn store_time(micros: i128) -> StoreTime {
     StoreTime(u64::try_from(micros.max(0)).unwrap_or(u64::MAX))
 }
 
-/// How far two clocks can drift apart between `from` and `to`, in microseconds. The result is rounded up so that small amounts of drift
-/// are not lost.
+/// How far two clocks can drift apart between `from` and `to`, in microseconds. The result is rounded up so that small
+/// amounts of drift are not lost.
 fn drift(from: Moment, to: Moment) -> i128 {
     ((micros(to) - micros(from)).max(0) * DRIFT_PPM + 999_999) / 1_000_000
 }
@@ -113,13 +113,13 @@ impl Estimate {
 }
 
 impl StoreClock {
-    /// Improves the estimate with a new reading (rule C1). If the clock reading is outside the estimated range, the store's clock
-    /// has jumped or a different server has replied. The estimate is then reset (rule C2).
+    /// Improves the estimate with a new reading (rule C1). If the clock reading is outside the estimated range, the
+    /// store's clock has jumped or a different server has replied. The estimate is then reset (rule C2).
     pub fn observe(&mut self, reading: &ClockReading) {
         let shown = i128::from(reading.at.0);
         let granularity = i128::try_from(reading.granularity.as_micros()).unwrap_or(i128::MAX);
-        // Widen the range by one microsecond at each end, because `micros` rounds down. Also allow for clock drift while the
-        // request was in flight.
+        // Widen the range by one microsecond at each end, because `micros` rounds down. Also allow for clock drift
+        // while the request was in flight.
         let low = shown - micros(reading.received) - 1;
         let high = shown + granularity - micros(reading.sent) + drift(reading.sent, reading.received) + 1;
         let unix = i128::from(reading.unix_micros) - shown;
@@ -180,8 +180,8 @@ mod tests {
     fn estimate_widens_between_readings_in_quick_succession() {
         let mut clock = StoreClock::default();
         clock.observe(&reading(1_000, 0, 0, 0));
-        // Simulate ten seconds in which the client sends a request every millisecond. Each reply takes 0.1 s, which is too slow
-        // to improve the clock estimate.
+        // Simulate ten seconds in which the client sends a request every millisecond. Each reply takes 0.1 s, which is
+        // too slow to improve the clock estimate.
         for millis in 1..=10_000 {
             clock.observe(&reading(1_000 + millis, 0, millis - 1, millis + 100));
         }

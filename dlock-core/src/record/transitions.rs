@@ -1,7 +1,7 @@
 //! How a [`Record`] changes when a client acquires, renews or releases the lock.
 //!
-//! These functions do no I/O and read no clock, so that tests can simulate time. Each function first removes expired entries and
-//! grants the lock to the next waiters.
+//! These functions do no I/O and read no clock, so that tests can simulate time. Each function first removes expired
+//! entries and grants the lock to the next waiters.
 
 use super::{Entry, ExpiryView, Holder, Record, StoreTime, Waiter};
 use crate::backend::lease::queue_ttl;
@@ -58,8 +58,8 @@ impl Record {
         self.remove_expired(view);
         while self.queue.first().is_some_and(|waiter| self.has_room_for(waiter.entry.mode)) {
             let Waiter { entry, alive_until } = self.queue.remove(0);
-            // The waiter can't tell when it was granted the lock, but it knows when its queue entry expires. The new lease
-            // therefore expires at that time (rule E6).
+            // The waiter can't tell when it was granted the lock, but it knows when its queue entry expires. The new
+            // lease therefore expires at that time (rule E6).
             self.grant(entry, alive_until, view);
         }
     }
@@ -106,14 +106,14 @@ impl Record {
     pub fn renew(&mut self, id: &HolderId, view: &ExpiryView) -> Option<Holder> {
         self.expire_and_grant(view);
         let holder = self.holders.iter_mut().find(|holder| holder.entry.id == *id)?;
-        // Write the new expiry time even if it is earlier than the old one. The change shows other clients that the holder is
-        // alive (rule C2).
+        // Write the new expiry time even if it is earlier than the old one. The change shows other clients that the
+        // holder is alive (rule C2).
         holder.expires = view.now.latest + holder.entry.ttl();
         Some(holder.clone())
     }
 
-    /// Gives an exclusive lock from the holder `from` to a new entry, with a new token (rule P1). If that entry already holds the lock,
-    /// renews it with the TTL of `to`. `None` if neither holds the lock.
+    /// Gives an exclusive lock from the holder `from` to a new entry, with a new token (rule P1). If that entry already
+    /// holds the lock, renews it with the TTL of `to`. `None` if neither holds the lock.
     pub(super) fn transfer(&mut self, from: &HolderId, to: Entry, view: &ExpiryView) -> Option<Holder> {
         if let Some(holder) = self.prolong(&to.id, to.ttl_ms, to.origin.clone(), view) {
             return Some(holder);
@@ -191,7 +191,8 @@ impl Record {
     }
 
     fn grant(&mut self, entry: Entry, expires: StoreTime, view: &ExpiryView) -> Holder {
-        // Each token must be larger than any earlier one, even if the record was lost or the clock was set back (rule F1).
+        // Each token must be larger than any earlier one, even if the record was lost or the clock was set back (rule
+        // F1).
         let token = view.now.unix_micros.max(self.last_token.saturating_add(1));
         let is_exclusive = entry.mode == Mode::Exclusive;
         let floor = match self.last_exclusive {
@@ -211,8 +212,8 @@ impl Record {
     }
 }
 
-/// How many tokens a lease that begins with `first` may have, at least one. If the record is lost, the next token comes from the
-/// clock, so ranges must not drive the tokens ahead of the clock (rule T2).
+/// How many tokens a lease that begins with `first` may have, at least one. If the record is lost, the next token comes
+/// from the clock, so ranges must not drive the tokens ahead of the clock (rule T2).
 fn room_for_tokens(first: u64, view: &ExpiryView) -> u32 {
     // The client that wrote the last token has its own estimate of the clock, which may be ahead by about this much.
     let uncertainty = view.now.latest.0.saturating_sub(view.now.earliest.0);

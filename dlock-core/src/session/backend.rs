@@ -22,14 +22,15 @@ use std::time::Duration;
 
 /// Turns any [`SessionStore`] into a [`LockBackend`]. Clones share the same sessions.
 ///
-/// Once all clones and leases are dropped, the sessions expire after one TTL. Call [`close`](LockBackend::close) to end them sooner.
+/// Once all clones and leases are dropped, the sessions expire after one TTL. Call [`close`](LockBackend::close) to end
+/// them sooner.
 pub struct SessionBackend<S: SessionStore>(pub(super) Arc<SessionPool<S>>);
 
 /// A waiter reads the queue at least this often, in case a proxy drops the watch events.
 const READ_AGAIN: Duration = Duration::from_secs(30);
 
-/// How long a client waits for a lock before it fetches the holders' labels. Labels are only informational, so the extra request is
-/// not worth it for a short wait.
+/// How long a client waits for a lock before it fetches the holders' labels. Labels are only informational, so the
+/// extra request is not worth it for a short wait.
 const SHORT_WAIT: Duration = Duration::from_millis(500);
 
 /// The number of locks that `list` reads at the same time.
@@ -50,7 +51,8 @@ impl<S: SessionStore> SessionBackend<S> {
     /// The store's capabilities with the default server configuration.
     pub const CAPABILITIES: Capabilities = S::CAPABILITIES;
 
-    /// Connects to the servers that a URL specifies. The current tokio runtime runs the tasks that keep the sessions alive.
+    /// Connects to the servers that a URL specifies. The current tokio runtime runs the tasks that keep the sessions
+    /// alive.
     ///
     /// # Cancel safety
     /// Cancel-safe.
@@ -73,7 +75,8 @@ impl<S: SessionStore> SessionBackend<S> {
         Ok(Self::new(store?, clock, op_timeout))
     }
 
-    /// Creates a backend for a store that is already connected. `op_timeout` is the time limit for calls without a [`Request`].
+    /// Creates a backend for a store that is already connected. `op_timeout` is the time limit for calls without a
+    /// [`Request`].
     ///
     /// # Panics
     /// Panics outside a tokio runtime.
@@ -95,8 +98,8 @@ impl<S: SessionStore> SessionBackend<S> {
         if entry.is_repeated || !(request.is_in_doubt() || request.was_queued()) {
             return Ok(entry);
         }
-        // An earlier session may still have an entry with this id. The request must not reuse that entry, because the earlier
-        // session can end at any time (rule R6).
+        // An earlier session may still have an entry with this id. The request must not reuse that entry, because the
+        // earlier session can end at any time (rule R6).
         entry.forget();
         self.0.need_entry(request, &request.restart_with_new_id(), answer_by).await
     }
@@ -135,8 +138,8 @@ impl<S: SessionStore> SessionBackend<S> {
         let added = self.0.store.enqueue(&entry.session.handle, request, entry.is_repeated);
         let (own, queue) = entry.add(answer_by, added).await?;
         let waited = self.wait(&entry.session, request, own, queue).await;
-        // `dlock-core` removes the entry after an error. Once the store has confirmed the entry, no request in flight can add
-        // another one.
+        // `dlock-core` removes the entry after an error. Once the store has confirmed the entry, no request in flight
+        // can add another one.
         let effect = if request.was_queued() { Effect::NotApplied } else { Effect::Unknown };
         waited.map_err(|error| error.with_effect(effect))
     }
@@ -191,8 +194,8 @@ impl<S: SessionStore> SessionBackend<S> {
         }
     }
 
-    /// If holder labels are missing, waits for [`SHORT_WAIT`], then fetches and reports them. Resolves when it is time to read the queue
-    /// again.
+    /// If holder labels are missing, waits for [`SHORT_WAIT`], then fetches and reports them. Resolves when it is time
+    /// to read the queue again.
     async fn report_details(&self, request: &Request, has_details: bool) {
         let clock = &self.0.clock;
         let read_again = clock.now() + READ_AGAIN;
@@ -269,7 +272,8 @@ impl<S: SessionStore> LockBackend for SessionBackend<S> {
                     entry.keep_for_retry();
                     return Err(error);
                 }
-                // The entry is gone, or will be deleted along with its session. The request rejoins the queue (rule R6).
+                // The entry is gone, or will be deleted along with its session. The request rejoins the queue (rule
+                // R6).
                 Ok(WaitOutcome::Gone) | Err(_) => entry.forget(),
             }
             request.restart_with_new_id();
@@ -280,7 +284,8 @@ impl<S: SessionStore> LockBackend for SessionBackend<S> {
 
     async fn withdraw(&self, request: &Request) -> Result<()> {
         let answer_by = self.0.clock.now() + request.op_timeout();
-        // Without an open session, there is no entry to delete, because the store deletes the entries of ended sessions.
+        // Without an open session, there is no entry to delete, because the store deletes the entries of ended
+        // sessions.
         let mut sessions = self.0.current(request.ttl());
         if let Some(own) = sessions.iter().find(|session| session.may_have(&request.holder())) {
             sessions = vec![own.clone()];
@@ -344,7 +349,8 @@ impl<S: SessionStore> LockBackend for SessionBackend<S> {
     async fn adopt(&self, request: &Request, parked: &Parked) -> Result<Option<Arc<dyn Lease>>> {
         request.begin_adoption();
         let mover = Mover::new(&self.0, request);
-        // Another task of this client may adopt the entry, so this call never forgets it. The clean-up deletes what nobody needs.
+        // Another task of this client may adopt the entry, so this call never forgets it. The clean-up deletes what
+        // nobody needs.
         let entry = self.0.need_entry(request, &parked.holder, self.0.clock.now() + request.op_timeout()).await?;
         let own = mover.adopt(&entry.session, parked).await.inspect_err(|_| entry.keep_for_retry())?;
         Ok(own.map(|own| Arc::new(SessionLease::new(self.0.clone(), entry, own, request.key().clone())) as _))

@@ -1,7 +1,7 @@
 //! Ends a finished job at its time, although the store keeps its session for longer (rule P3).
 //!
-//! Consul doubles the time of a session, and a restart or an election starts it over. So the entry has its end by the wall clock, and
-//! the next client that wants the lock removes it.
+//! Consul doubles the time of a session, and a restart or an election starts it over. So the entry has its end by the
+//! wall clock, and the next client that wants the lock removes it.
 
 use crate::{Clock, HolderId, HolderInfo, LockInfo, Moment};
 use std::time::Duration;

@@ -32,10 +32,12 @@ struct HeldEntry<S: SessionStore> {
     pool: Arc<SessionPool<S>>,
 }
 
-/// The delay before a new holder starts to watch its queue entry for deletion. Most locks are released sooner than that.
+/// The delay before a new holder starts to watch its queue entry for deletion. Most locks are released sooner than
+/// that.
 const WATCH_AFTER: Duration = Duration::from_millis(100);
 
-/// How long the client may spend finding out why an entry was deleted. Until the cause is known, the client treats the lease as valid.
+/// How long the client may spend finding out why an entry was deleted. Until the cause is known, the client treats the
+/// lease as valid.
 const ASK_WHY: Duration = Duration::from_millis(250);
 
 impl<S: SessionStore> SessionLease<S> {
@@ -66,8 +68,8 @@ impl<S: SessionStore> HeldEntry<S> {
             () = self.wait_until_gone() => {}
         }
         if self.release.is_held() {
-            // The entry may be gone because its session has ended. In this case, the keep-alive fails, and `renew` records the
-            // cause.
+            // The entry may be gone because its session has ended. In this case, the keep-alive fails, and `renew`
+            // records the cause.
             let _ = session.renew(session.clock.now() + session.op_timeout.min(ASK_WHY)).await;
             self.deadline.mark_gone(session.clock.now());
         }
@@ -91,7 +93,8 @@ impl<S: SessionStore> HeldEntry<S> {
         }
     }
 
-    /// Waits until the entry may be gone, and returns the lock's current queue. The argument `queue` contains only this lease's entry.
+    /// Waits until the entry may be gone, and returns the lock's current queue. The argument `queue` contains only this
+    /// lease's entry.
     async fn watch_once(&self, queue: &Queue) -> Result<Queue> {
         let session = &self.entry.session;
         let answer_by = || session.clock.now() + session.op_timeout;
@@ -129,8 +132,8 @@ impl<S: SessionStore> Lease for SessionLease<S> {
         }
     }
 
-    /// Entries get the lock in the order of their revisions. A shared lease's token is therefore larger than those of earlier
-    /// exclusive leases.
+    /// Entries get the lock in the order of their revisions. A shared lease's token is therefore larger than those of
+    /// earlier exclusive leases.
     fn fence_floor(&self) -> Option<FencingToken> {
         let own = self.token();
         Some(if self.held.own.mode == Mode::Exclusive { own } else { FencingToken(own.0.saturating_sub(1)) })
@@ -167,8 +170,8 @@ impl<S: SessionStore> Lease for SessionLease<S> {
         let session = &entry.session;
         let delete = async {
             let deleted = session.call(answer_by, session.store.delete(&session.handle, own)).await;
-            // If the deletion has failed, the clean-up repeats it, although the program may keep a handle of this lease for ever
-            // (rule R5). A clean-up that came first would make the lease look broken.
+            // If the deletion has failed, the clean-up repeats it, although the program may keep a handle of this lease
+            // for ever (rule R5). A clean-up that came first would make the lease look broken.
             entry.forget();
             match deleted {
                 // The store deletes the entries of an ended session.
@@ -185,7 +188,8 @@ impl<S: SessionStore> Lease for SessionLease<S> {
         entry.keep_for_retry();
         let parked = Mover::new(pool, request).park(&entry.session.handle, own, self.last_token()).await?;
         if parked.is_some() {
-            // The program may keep a handle of this lease for ever, and a failed adoption may bring the entry back (rule R5).
+            // The program may keep a handle of this lease for ever, and a failed adoption may bring the entry back
+            // (rule R5).
             entry.let_go();
             // From now on, a release of this lease sends nothing.
             release.release(deadline, &pool.clock, async { Ok(true) }).await?;

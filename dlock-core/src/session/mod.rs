@@ -1,18 +1,19 @@
 //! Locks for stores such as etcd and ZooKeeper, which delete a client's entries when its session ends.
 //!
-//! A lock is a queue of entries, one for each acquisition, in the order in which the store created them. The first entry holds the
-//! lock. With shared locks or permits, several entries can hold it at once:
+//! A lock is a queue of entries, one for each acquisition, in the order in which the store created them. The first
+//! entry holds the lock. With shared locks or permits, several entries can hold it at once:
 //!
 //! ```text
 //! jobs/7:  x-0f9d…  exclusive, created at revision 12  (holds the lock)
 //!          x-77b1…  exclusive, created at revision 15  (waits until x-0f9d… is gone)
 //! ```
 //!
-//! - To acquire a lock, a client adds an entry and reads the queue. If other entries block the new one, the client watches them. When
-//!   one of them is deleted, the client reads the queue again.
+//! - To acquire a lock, a client adds an entry and reads the queue. If other entries block the new one, the client
+//!   watches them. When one of them is deleted, the client reads the queue again.
 //! - To release the lock, the client deletes its entry.
-//! - A client uses one session for all locks with similar TTLs, and sends three keep-alives per TTL. If the client dies, the
-//!   store ends the session and deletes its entries. If a session is [full](SessionStore::entries_per_session), the client opens another.
+//! - A client uses one session for all locks with similar TTLs, and sends three keep-alives per TTL. If the client
+//!   dies, the store ends the session and deletes its entries. If a session is
+//!   [full](SessionStore::entries_per_session), the client opens another.
 //!
 //! To support a new store, implement [`SessionStore`]. [`SessionBackend`] turns the store into a
 //! [`LockBackend`](crate::LockBackend).
@@ -44,16 +45,17 @@ use std::time::Duration;
 
 /// A store that represents locks as queues of entries, and deletes the entries of a session when the session ends.
 ///
-/// **Time limits.** The methods wait for replies without a time limit. [`SessionBackend`] drops the future of a method that takes
-/// too long. The store may still carry out a request after its future is dropped.
+/// **Time limits.** The methods wait for replies without a time limit. [`SessionBackend`] drops the future of a method
+/// that takes too long. The store may still carry out a request after its future is dropped.
 ///
-/// **Errors.** [`Effect::NotApplied`](crate::Effect::NotApplied) means that the call has not added an entry, and that no request
-/// in flight can still add one. If the session no longer exists in the store, return [`Unavailable`](crate::ErrorKind::Unavailable) and
-/// make [`ended`](Self::ended) resolve. The client then opens a new session.
+/// **Errors.** [`Effect::NotApplied`](crate::Effect::NotApplied) means that the call has not added an entry, and that
+/// no request in flight can still add one. If the session no longer exists in the store, return
+/// [`Unavailable`](crate::ErrorKind::Unavailable) and make [`ended`](Self::ended) resolve. The client then opens a new
+/// session.
 #[async_trait]
 pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
-    /// The handle of an open session, such as its id or its connection. Its `Debug` output should show the same id as the store's
-    /// own tools.
+    /// The handle of an open session, such as its id or its connection. Its `Debug` output should show the same id as
+    /// the store's own tools.
     ///
     /// **Show nothing but the id**, because this output appears in the `Debug` of [`SessionBackend`] and in the log.
     type Session: fmt::Debug + Send + Sync + 'static;
@@ -72,23 +74,25 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
         Self::CAPABILITIES
     }
 
-    /// Opens a session. Returns the session and its TTL, which is at least the requested TTL. Return the TTL that the server
-    /// granted, or fail if it is shorter than requested.
+    /// Opens a session. Returns the session and its TTL, which is at least the requested TTL. Return the TTL that the
+    /// server granted, or fail if it is shorter than requested.
     async fn open(&self, ttl: Duration) -> Result<(Self::Session, Duration)>;
 
-    /// How many entries of this lock would fill a session. If the store limits the size of a session, the client opens further
-    /// sessions, and ends them when they are empty again. By default, there is no limit.
+    /// How many entries of this lock would fill a session. If the store limits the size of a session, the client opens
+    /// further sessions, and ends them when they are empty again. By default, there is no limit.
     fn entries_per_session(&self, _key: &LockKey) -> usize {
         usize::MAX
     }
 
-    /// Keeps a session alive for another TTL. The reply must come from a server that has up-to-date session state (rule V6).
+    /// Keeps a session alive for another TTL. The reply must come from a server that has up-to-date session state (rule
+    /// V6).
     ///
-    /// If a reply is slow, dlock calls this again while the first call is in flight. Each call needs the reply to its own request (rule V5).
+    /// If a reply is slow, dlock calls this again while the first call is in flight. Each call needs the reply to its
+    /// own request (rule V5).
     async fn keep_alive(&self, session: &Self::Session) -> Result<()>;
 
-    /// Resolves as soon as the client knows that the store has ended the session. Resolves immediately if an earlier request has
-    /// already found that the session is gone.
+    /// Resolves as soon as the client knows that the store has ended the session. Resolves immediately if an earlier
+    /// request has already found that the session is gone.
     async fn ended(&self, session: &Self::Session);
 
     /// Ends a session and deletes its entries. Succeeds even if the session has already ended.
@@ -107,17 +111,18 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
         Ok(Diagnosis::default())
     }
 
-    /// Closes connections that do not belong to a session. [`SessionBackend`] closes each session with [`end`](Self::end).
+    /// Closes connections that do not belong to a session. [`SessionBackend`] closes each session with
+    /// [`end`](Self::end).
     async fn close(&self) {}
 
-    /// Lists all entries of a session. The `revision` and `metadata` of the returned entries may be missing. The client passes
-    /// these entries to [`delete`](Self::delete), so that method must work without the two fields.
+    /// Lists all entries of a session. The `revision` and `metadata` of the returned entries may be missing. The client
+    /// passes these entries to [`delete`](Self::delete), so that method must work without the two fields.
     async fn entries(&self, session: &Self::Session) -> Result<Vec<QueueEntry>>;
 
     /// Appends the request's entry to the lock's queue. Returns the entry with its revision, and the queue.
     ///
-    /// If `is_repeated` is `true`, an earlier call may have added the entry, and this call must not add a second one. An existing
-    /// entry keeps its revision and its place in the queue.
+    /// If `is_repeated` is `true`, an earlier call may have added the entry, and this call must not add a second one.
+    /// An existing entry keeps its revision and its place in the queue.
     async fn enqueue(
         &self,
         session: &Self::Session,
@@ -128,25 +133,25 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
     /// Adds the request's entry only if the request would get the lock immediately. Otherwise, returns the holders with
     /// every field of [`Capabilities::shows`]. [`Queue::info`] fills all of them except `remaining`.
     ///
-    /// If `is_repeated` is `true`, an earlier call may have added the entry. If that entry exists and holds the lock, return it
-    /// instead of adding another.
+    /// If `is_repeated` is `true`, an earlier call may have added the entry. If that entry exists and holds the lock,
+    /// return it instead of adding another.
     async fn try_enqueue(&self, session: &Self::Session, request: &Request, is_repeated: bool) -> Result<TryEnqueue>;
 
-    /// Reads the queue of a lock. The result must include every entry that the session has added. It must not include an entry whose
-    /// deletion the store has confirmed.
+    /// Reads the queue of a lock. The result must include every entry that the session has added. It must not include
+    /// an entry whose deletion the store has confirmed.
     async fn queue(&self, session: &Self::Session, key: &LockKey) -> Result<Queue>;
 
-    /// Watches some entries of a queue. The returned future resolves when one of these entries may have been deleted. Dropping
-    /// the future ends the watch.
+    /// Watches some entries of a queue. The returned future resolves when one of these entries may have been deleted.
+    /// Dropping the future ends the watch.
     ///
     /// - If one of the entries is already gone, return the current queue or a future that resolves immediately.
     /// - The watch must not miss a deletion that happens while it is being set up.
-    /// - For a held lock, `queue` contains only the watched entry, and `queue.revision` is the revision that created it. The store may
-    ///   have discarded its history since then. The watch must work anyway. The store may also have been restored
-    ///   from a backup without the entry, and have reached any revision since.
+    /// - For a held lock, `queue` contains only the watched entry, and `queue.revision` is the revision that created
+    ///   it. The store may have discarded its history since then. The watch must work anyway. The store may also have
+    ///   been restored from a backup without the entry, and have reached any revision since.
     /// - The future must also resolve if the watch loses its connection.
-    /// - The future should also resolve when an entry is [moved](Self::move_entry). Otherwise, a waiter may see the end of a finished
-    ///   job 30 s late.
+    /// - The future should also resolve when an entry is [moved](Self::move_entry). Otherwise, a waiter may see the end
+    ///   of a finished job 30 s late.
     async fn watch(
         &self,
         session: &Self::Session,
@@ -155,19 +160,20 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
         entries: &[QueueEntry],
     ) -> Result<(BoxFuture<'static, ()>, Option<Queue>)>;
 
-    /// Whether the store implements [`watch_hand_over`](Self::watch_hand_over). An exclusive lock then passes to its next waiter in one
-    /// round trip instead of two.
+    /// Whether the store implements [`watch_hand_over`](Self::watch_hand_over). An exclusive lock then passes to its
+    /// next waiter in one round trip instead of two.
     fn can_watch_hand_over(&self) -> bool {
         false
     }
 
-    /// Watches the entry `own` and the entry `ahead` of it. Returns a future, and the lock's queue at a moment at which the watch
-    /// was in place. `queue` is the caller's last read. Return it only if nothing has changed since. The future
-    /// resolves in the same cases as that of [`watch`](Self::watch), and dropping it ends the watch.
+    /// Watches the entry `own` and the entry `ahead` of it. Returns a future, and the lock's queue at a moment at which
+    /// the watch was in place. `queue` is the caller's last read. Return it only if nothing has changed since. The
+    /// future resolves in the same cases as that of [`watch`](Self::watch), and dropping it ends the watch.
     ///
-    /// **If the future returns `true`, the caller may take the lock without another read** (rule Q2). So it must prove that the first
-    /// change of these two entries since the returned queue has deleted `ahead`, and has left `own` alone. `false` is always safe. Return
-    /// it if an event may be missing or out of order, as after a new connection.
+    /// **If the future returns `true`, the caller may take the lock without another read** (rule Q2). So it must prove
+    /// that the first change of these two entries since the returned queue has deleted `ahead`, and has left `own`
+    /// alone. `false` is always safe. Return it if an event may be missing or out of order, as after a new
+    /// connection.
     async fn watch_hand_over(
         &self,
         _session: &Self::Session,
@@ -184,17 +190,19 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
     /// entries, it deletes the entry only while `session` has it (rule P2).
     async fn delete(&self, session: &Self::Session, entry: &QueueEntry) -> Result<bool>;
 
-    /// Deletes the request's entry if it exists. An earlier call that is still in flight must not add the entry afterwards (rule R3).
+    /// Deletes the request's entry if it exists. An earlier call that is still in flight must not add the entry
+    /// afterwards (rule R3).
     async fn withdraw(&self, session: &Self::Session, request: &Request) -> Result<()>;
 
-    /// Returns the lock's state, including every field listed in [`Capabilities::shows`]. `session` is one of the client's
-    /// open sessions, if there is one.
+    /// Returns the lock's state, including every field listed in [`Capabilities::shows`]. `session` is one of the
+    /// client's open sessions, if there is one.
     async fn inspect(&self, session: Option<&Self::Session>, key: &LockKey) -> Result<LockInfo>;
 
     /// Lists the keys that begin with `prefix` and may have a holder or a waiter. A key may appear more than once.
     async fn keys(&self, session: Option<&Self::Session>, prefix: &str) -> Result<Vec<LockKey>>;
 
-    /// Deletes the entry with this id from a lock's queue, no matter which client added it. Returns `false` if there is none.
+    /// Deletes the entry with this id from a lock's queue, no matter which client added it. Returns `false` if there is
+    /// none.
     ///
     /// A request that is still in flight must not add the entry again (rule R3).
     async fn break_lock(&self, session: Option<&Self::Session>, key: &LockKey, holder: &HolderId) -> Result<bool>;
@@ -209,12 +217,14 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
         self.capabilities().ttl.max
     }
 
-    /// Gives an entry to another session and replaces its value, in one atomic step. The entry keeps its name, its revision and its
-    /// place. Returns `false` and changes nothing unless [`EntryMove::applies_to`] the present entry.
+    /// Gives an entry to another session and replaces its value, in one atomic step. The entry keeps its name, its
+    /// revision and its place. Returns `false` and changes nothing unless [`EntryMove::applies_to`] the present
+    /// entry.
     ///
-    /// Afterwards, no [`delete`](Self::delete) or [`withdraw`](Self::withdraw) of the earlier session may remove the entry, and no late
-    /// request of that session may add it again (rule P2). A move that arrives after a `withdraw` of the session `to` should have no
-    /// effect. Otherwise, the entry blocks others until that session's next clean-up (rule R5).
+    /// Afterwards, no [`delete`](Self::delete) or [`withdraw`](Self::withdraw) of the earlier session may remove the
+    /// entry, and no late request of that session may add it again (rule P2). A move that arrives after a
+    /// `withdraw` of the session `to` should have no effect. Otherwise, the entry blocks others until that
+    /// session's next clean-up (rule R5).
     async fn move_entry(&self, _step: &EntryMove<'_, Self::Session>) -> Result<bool> {
         Err(crate::backend::parked::cannot_park())
     }

@@ -5,9 +5,9 @@ use std::num::NonZeroU32;
 
 /// The names of queue entries, for stores whose keys are paths.
 ///
-/// Each lock has a folder named `<prefix><segment>/`, where `<segment>` is the escaped lock key. Each acquisition is one key in
-/// this folder: `x-<id>` for an exclusive lock, `s-<id>` for a shared lock, `p<limit>-<id>` for a permit. Keys with other names
-/// belong to other programs.
+/// Each lock has a folder named `<prefix><segment>/`, where `<segment>` is the escaped lock key. Each acquisition is
+/// one key in this folder: `x-<id>` for an exclusive lock, `s-<id>` for a shared lock, `p<limit>-<id>` for a permit.
+/// Keys with other names belong to other programs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EntryNames {
     prefix: String,
@@ -16,14 +16,14 @@ pub struct EntryNames {
 }
 
 impl EntryNames {
-    /// Generates names for entries under `prefix`, which must end with a slash. A slash in a key becomes `%2F`, so the folder of
-    /// the lock `a/b` is `a%2Fb`.
+    /// Generates names for entries under `prefix`, which must end with a slash. A slash in a key becomes `%2F`, so the
+    /// folder of the lock `a/b` is `a%2Fb`.
     pub fn new(prefix: String) -> Self {
         Self { prefix, is_plain: false }
     }
 
-    /// Like [`new`](Self::new), for stores that refuse `%` in names. A slash in a key becomes `=2f`, so the folder of the lock
-    /// `a/b` is `a=2fb`.
+    /// Like [`new`](Self::new), for stores that refuse `%` in names. A slash in a key becomes `=2f`, so the folder of
+    /// the lock `a/b` is `a=2fb`.
     pub fn without_percent_signs(prefix: String) -> Self {
         Self { prefix, is_plain: true }
     }
@@ -51,14 +51,14 @@ impl EntryNames {
         }
     }
 
-    /// Returns the name of a session's marker key. The session rewrites this key whenever it cancels an acquisition (rule R3). This
-    /// key can't belong to a lock, because the name of a lock's folder never begins with a dot.
+    /// Returns the name of a session's marker key. The session rewrites this key whenever it cancels an acquisition
+    /// (rule R3). This key can't belong to a lock, because the name of a lock's folder never begins with a dot.
     pub fn mark(&self, session: &str) -> String {
         format!("{}.withdrawn/{session}", self.prefix)
     }
 
-    /// Returns the key of a note. It begins like the folder of a lock, so the rights for a prefix cover both. `suffix` must begin with
-    /// text that no escaped lock key contains.
+    /// Returns the key of a note. It begins like the folder of a lock, so the rights for a prefix cover both. `suffix`
+    /// must begin with text that no escaped lock key contains.
     pub fn note(&self, name: &LockKey, suffix: &str) -> String {
         format!("{}{}{suffix}", self.prefix, self.segment(name))
     }
@@ -68,21 +68,22 @@ impl EntryNames {
         self.read_segment(key.strip_prefix(&self.prefix)?.strip_suffix(suffix)?)
     }
 
-    /// Converts a prefix of lock keys into the prefix of their entries in the store. `None` if no lock key can begin with
-    /// `prefix`.
+    /// Converts a prefix of lock keys into the prefix of their entries in the store. `None` if no lock key can begin
+    /// with `prefix`.
     pub fn entry_prefix(&self, prefix: &str) -> Option<String> {
         let segment = if prefix.is_empty() { String::new() } else { self.segment(&LockKey::new(prefix).ok()?) };
         Some(format!("{}{segment}", self.prefix))
     }
 
-    /// Splits a store key into the key of its lock and the name of the entry. `None` if the key does not belong to a lock.
+    /// Splits a store key into the key of its lock and the name of the entry. `None` if the key does not belong to a
+    /// lock.
     pub fn read<'a>(&self, key: &'a str) -> Option<(LockKey, &'a str)> {
         let (segment, name) = key.strip_prefix(&self.prefix)?.split_once('/')?;
         Some((self.read_segment(segment)?, name))
     }
 
-    /// Reads the holder id and the mode from the name of an entry. `None` if another program created the entry, or if the entry
-    /// belongs to a lock in a subfolder.
+    /// Reads the holder id and the mode from the name of an entry. `None` if another program created the entry, or if
+    /// the entry belongs to a lock in a subfolder.
     pub fn read_entry(name: &str) -> Option<(HolderId, Mode)> {
         // A name with a slash, such as `x-a/x-1`, belongs to a lock in a subfolder.
         let (mode, id) = name.split_once('-').filter(|(_, id)| !id.is_empty() && !id.contains('/'))?;

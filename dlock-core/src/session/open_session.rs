@@ -89,8 +89,8 @@ impl<S: SessionStore> OpenSession<S> {
 
     /// Waits for the next keep-alive if less than a third of the session's TTL is left (rule V5).
     ///
-    /// This function sends no keep-alive itself. An extra one could delay the background task, because some backends send only one at a
-    /// time.
+    /// This function sends no keep-alive itself. An extra one could delay the background task, because some backends
+    /// send only one at a time.
     pub(super) async fn ensure_time_left(&self, answer_by: Moment) -> Result<()> {
         let has_time_left = async {
             loop {
@@ -108,8 +108,8 @@ impl<S: SessionStore> OpenSession<S> {
         }
     }
 
-    /// Protects an entry from clean-up while a call needs it. Call this method before you send the request that adds the entry.
-    /// Returns `None` if the entry is new, and the session has no room for it.
+    /// Protects an entry from clean-up while a call needs it. Call this method before you send the request that adds
+    /// the entry. Returns `None` if the entry is new, and the session has no room for it.
     pub(super) fn need_entry(self: &Arc<Self>, id: &HolderId, key: &LockKey) -> Option<EntryRef<S>> {
         let size = FULL / self.store.entries_per_session(key).max(1);
         let mut needed = locked(&self.needed);
@@ -148,10 +148,12 @@ impl<S: SessionStore> OpenSession<S> {
 
     /// Deletes leftover entries, such as those whose delete request was lost (rule R5).
     pub(super) async fn delete_unneeded_entries(&self) -> Result<()> {
-        // The client ends the session if the deletion keeps failing for a full TTL. That must not happen to a store that is only slow.
+        // The client ends the session if the deletion keeps failing for a full TTL. That must not happen to a store
+        // that is only slow.
         let answer_by = || self.clock.now() + slowest_reply(self.ttl, self.op_timeout);
         let mut entries = self.call(answer_by(), self.store.entries(&self.handle)).await?;
-        // Each call registers its entry in `needed` before adding it to the store. Unregistered entries can therefore be deleted.
+        // Each call registers its entry in `needed` before adding it to the store. Unregistered entries can therefore
+        // be deleted.
         {
             let mut needed = locked(&self.needed);
             let now = self.clock.now();
@@ -204,7 +206,8 @@ impl<S: SessionStore> EntryRef<S> {
         }
     }
 
-    /// Ends the protection by this value. Unlike [`forget`](Self::forget), it leaves that of an adopter in the same session.
+    /// Ends the protection by this value. Unlike [`forget`](Self::forget), it leaves that of an adopter in the same
+    /// session.
     pub(super) fn let_go(&self) {
         if self.is_counted.swap(false, Ordering::Relaxed)
             && let Some(need) = locked(&self.session.needed).entries.get_mut(&self.id)

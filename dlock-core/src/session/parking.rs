@@ -1,7 +1,7 @@
 //! Parks, prolongs and adopts locks, by moving their entries between sessions (rule P2).
 //!
-//! A parked entry has a session of its own, which nobody keeps alive. The entry keeps its revision, because later waiters have larger
-//! ones. So each adoption takes the next of the tokens that belong to that revision.
+//! A parked entry has a session of its own, which nobody keeps alive. The entry keeps its revision, because later
+//! waiters have larger ones. So each adoption takes the next of the tokens that belong to that revision.
 
 use super::open_session::OpenSession;
 use super::pool::SessionPool;
@@ -22,7 +22,8 @@ pub struct EntryMove<'a, T> {
     pub key: &'a LockKey,
     /// The entry as the client has read it.
     pub entry: &'a QueueEntry,
-    /// The session that has the entry. `None` if the entry is parked: the store then also ends that entry's session, if it can.
+    /// The session that has the entry. `None` if the entry is parked: the store then also ends that entry's session,
+    /// if it can.
     pub from: Option<&'a T>,
     /// The session that gets the entry.
     pub to: &'a T,
@@ -125,7 +126,8 @@ impl<'a, S: SessionStore> Mover<'a, S> {
             }
             if token > entry.first_token().last_of_revision() {
                 let message = format!(
-                    "this store hands a lock over at most {ADOPTIONS} times in a row; break the lock, or wait until the ticket ends"
+                    "this store hands a lock over at most {ADOPTIONS} times in a row; break the lock, or wait until \
+                     the ticket ends"
                 );
                 return Err(Error::new(ErrorKind::Unsupported, message));
             }
@@ -144,7 +146,8 @@ impl<'a, S: SessionStore> Mover<'a, S> {
         }
     }
 
-    /// Deletes the entry if this request has adopted it. Its name has the id of its first holder, so a withdrawal does not find it.
+    /// Deletes the entry if this request has adopted it. Its name has the id of its first holder, so a withdrawal does
+    /// not find it.
     pub(super) async fn undo_adoption(&self, session: &OpenSession<S>) -> Result<()> {
         let store = &self.pool.store;
         let queue = session.call(self.answer_by, store.queue(&session.handle, self.request.key())).await?;
@@ -161,8 +164,8 @@ impl<'a, S: SessionStore> Mover<'a, S> {
         entry.moved().is_some_and(|last| last.by == self.request.holder())
     }
 
-    /// Returns `false` if the entry has changed since it was read. The session is opened after that read, so its time begins after each
-    /// earlier move (rule P6).
+    /// Returns `false` if the entry has changed since it was read. The session is opened after that read, so its time
+    /// begins after each earlier move (rule P6).
     async fn move_to_new_session(
         &self,
         entry: &QueueEntry,

@@ -27,15 +27,16 @@ pub(super) struct SessionPool<S: SessionStore> {
     stop: Cancel,
     /// An outage may outlast the session that has reported its beginning.
     log: Arc<OutageLog>,
-    /// The sessions by their TTL and their number. A number above zero is needed only while the sessions before it are full.
+    /// The sessions by their TTL and their number. A number above zero is needed only while the sessions before it are
+    /// full.
     slots: Mutex<BTreeMap<(Duration, usize), SessionSlot<S>>>,
 }
 
 type Opened<S> = Result<Arc<OpenSession<S>>>;
 type SessionSlot<S> = SharedAttempt<Opened<S>>;
 
-/// The TTLs of sessions, in seconds. The TTL of a lock is rounded up to one of these values, so that a client needs only a few
-/// sessions.
+/// The TTLs of sessions, in seconds. The TTL of a lock is rounded up to one of these values, so that a client needs
+/// only a few sessions.
 const STEPS: [u64; 16] = [1, 2, 3, 5, 10, 15, 20, 30, 60, 120, 300, 600, 1_800, 3_600, 21_600, 86_400];
 
 /// Rounds `ttl` up to the next value in [`STEPS`], capped at the store's maximum TTL.
@@ -61,8 +62,8 @@ impl<S: SessionStore> SessionPool<S> {
         locked(&self.slots).range((ttl, 0)..=(ttl, usize::MAX)).filter_map(|(_, slot)| open_session(slot)).collect()
     }
 
-    /// Chooses the session for an entry of the request's lock, and protects the entry from clean-up. A repeated request stays in its
-    /// session, and a new one goes to the first session with room.
+    /// Chooses the session for an entry of the request's lock, and protects the entry from clean-up. A repeated request
+    /// stays in its session, and a new one goes to the first session with room.
     pub(super) async fn need_entry(&self, request: &Request, id: &HolderId, answer_by: Moment) -> Result<EntryRef<S>> {
         let earlier = self.current(request.ttl()).into_iter().find(|session| session.may_have(id));
         if let Some(session) = earlier {
@@ -88,7 +89,8 @@ impl<S: SessionStore> SessionPool<S> {
         locked(&self.slots).values().filter_map(open_session).collect()
     }
 
-    /// Returns the session with this number for locks with this TTL, and opens one if necessary. At least a third of the session's TTL is left.
+    /// Returns the session with this number for locks with this TTL, and opens one if necessary. At least a third of
+    /// the session's TTL is left.
     pub(super) async fn get(&self, ttl: Ttl, number: usize, answer_by: Moment) -> Result<Arc<OpenSession<S>>> {
         let opened = self.clock.timeout_at(answer_by, self.get_or_open(ttl, number)).await;
         let ready = async {

@@ -4,10 +4,12 @@ use crate::{Error, ErrorKind, FencingToken, HolderId, HolderInfo, LockInfo, Lock
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// The entries of a lock in the order in which the store created them. Only this order decides who holds the lock (rule Q2).
+/// The entries of a lock in the order in which the store created them. Only this order decides who holds the lock (rule
+/// Q2).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Queue {
-    /// The store revision at which the queue was read. Zero if [`watch`](super::SessionStore::watch) does not need a revision.
+    /// The store revision at which the queue was read. Zero if [`watch`](super::SessionStore::watch) does not need a
+    /// revision.
     pub revision: i64,
     /// The entries, oldest first.
     pub entries: Vec<QueueEntry>,
@@ -22,11 +24,11 @@ pub struct QueueEntry {
     pub id: HolderId,
     /// The mode of the acquisition. If the mode can't be read, the entry is treated as exclusive.
     pub mode: Mode,
-    /// The revision that created the entry. The fencing tokens are derived from this revision, so it must keep increasing even if
-    /// the lock's folder is deleted. `None` if the revision was not read.
+    /// The revision that created the entry. The fencing tokens are derived from this revision, so it must keep
+    /// increasing even if the lock's folder is deleted. `None` if the revision was not read.
     pub revision: Option<i64>,
-    /// The label and start time in the entry. `None` if the client did not read the entry's value, or if another program created
-    /// the entry.
+    /// The label and start time in the entry. `None` if the client did not read the entry's value, or if another
+    /// program created the entry.
     pub metadata: Option<EntryMetadata>,
 }
 
@@ -38,7 +40,8 @@ pub struct EntryMetadata {
     /// The format of the entry. Formats up to [`FORMAT`] have no such field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     v: Option<u64>,
-    /// `None` until the entry changes its session. Clients that don't know this field show the first token of the entry.
+    /// `None` until the entry changes its session. Clients that don't know this field show the first token of the
+    /// entry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) moved: Option<Moved>,
 }
@@ -180,7 +183,8 @@ impl Queue {
         let Some(index) = self.position(entry) else { return &[] };
         let Standing::Waits { behind } = Standing::with_smallest_limit(&self.modes(), index) else { return &[] };
         let first = match entry.mode {
-            // With three permits, this entry waits until one of the three entries ahead of it is gone, or the one that allows only three.
+            // With three permits, this entry waits until one of the three entries ahead of it is gone, or the one that
+            // allows only three.
             Mode::Permit { .. } => {
                 let limits = self.entries[..=index].iter().map(|entry| entry.mode.permits()).enumerate();
                 let strictest = limits.rev().min_by_key(|(_, limit)| *limit);
@@ -206,14 +210,16 @@ impl Queue {
         info
     }
 
-    /// Checks the format of the entries whose values were read. Call it before you return [`TryEnqueue::Held`](super::TryEnqueue::Held).
+    /// Checks the format of the entries whose values were read. Call it before you return
+    /// [`TryEnqueue::Held`](super::TryEnqueue::Held).
     ///
     /// # Errors
     /// [`Unsupported`](ErrorKind::Unsupported) if a newer version of dlock has an entry in the queue (rule E8).
     pub fn check_format(&self) -> Result<()> {
         let Some(format) = self.entries.iter().find_map(QueueEntry::newer_format) else { return Ok(()) };
         let message = format!(
-            "a newer version of dlock uses this lock, in format {format}; update this client, which reads up to format {FORMAT}"
+            "a newer version of dlock uses this lock, in format {format}; update this client, which reads up to \
+             format {FORMAT}"
         );
         Err(Error::new(ErrorKind::Unsupported, message))
     }

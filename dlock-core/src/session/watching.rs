@@ -37,7 +37,8 @@ impl<S: SessionStore> Watcher<'_, S> {
         self.read().await.map(News::Queue)
     }
 
-    /// `last` is the entry before the waiter's own. It usually gets the lock when `second_last` goes, so the waiter reads during its hold.
+    /// `last` is the entry before the waiter's own. It usually gets the lock when `second_last` goes, so the waiter
+    /// reads during its hold.
     async fn await_hand_over(&self, second_last: Option<&QueueEntry>, last: &QueueEntry) -> Result<News> {
         let Self { session, own, queue, .. } = *self;
         let key = self.request.key();

@@ -1,4 +1,5 @@
-//! Compares what the programs believe with what the stores contain. A wrong belief counts even if no other client takes advantage of it.
+//! Compares what the programs believe with what the stores contain. A wrong belief counts even if no other client takes
+//! advantage of it.
 
 use super::model::{Hold, Model, Rule};
 use super::rules::Sighting;

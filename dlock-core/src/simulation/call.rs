@@ -219,7 +219,8 @@ impl Call {
         self.world.settings.op_timeout * count + FIRST_ANSWER
     }
 
-    /// The call must keep to the shortest `wait_at_most` of `locks`, neither giving up early nor going on for more than `slack`.
+    /// The call must keep to the shortest `wait_at_most` of `locks`, neither giving up early nor going on for more than
+    /// `slack`.
     pub(super) fn limited<T, F: Future<Output = Result<T>>>(
         &self,
         locks: &[&Lock],

@@ -82,7 +82,8 @@ impl Fleet {
         })
     }
 
-    /// A success counts for the nearest time of another schedule. This client knows its own successes even if the store does not.
+    /// A success counts for the nearest time of another schedule. This client knows its own successes even if the store
+    /// does not.
     fn check_start(&self, run: &Run) {
         let length = run.period.end - run.period.start;
         let counts = |done: &&Run| {

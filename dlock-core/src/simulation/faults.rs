@@ -125,7 +125,8 @@ fn some_stores(world: &World) -> Range<usize> {
     if world.settings.has_one_fault { 0..2 } else { pick(&[0..1, 1..2, 0..2, 0..2]) }
 }
 
-/// Now and then, disturbs the links of a process just as it begins a call or ends its work. Faults at random times rarely hit these moments.
+/// Now and then, disturbs the links of a process just as it begins a call or ends its work. Faults at random times
+/// rarely hit these moments.
 pub(super) fn aim_at(world: &World, process: &Process) {
     let now = world.clock.now();
     if world.settings.faults.is_empty() || !one_in(world.settings.aim) {

@@ -1,7 +1,7 @@
 //! [`HandOvers`]: the watches that may grant a lock (rule Q2), and a search in which a crowd waits for one lock.
 //!
-//! An operator breaks waiters and ends sessions, holders park the lock, and events come late or never. Whatever happens, an entry that
-//! gets the lock must have been the first in the queue.
+//! An operator breaks waiters and ends sessions, holders park the lock, and events come late or never. Whatever
+//! happens, an entry that gets the lock must have been the first in the queue.
 
 use super::chance::{below, one_in, pick, up_to, with_seed};
 use super::hosts::{Host, Hosts};

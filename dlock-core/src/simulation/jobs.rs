@@ -194,7 +194,8 @@ impl Model {
         }
     }
 
-    /// The manual allows a repeat after a crash. With a warning, it allows one after a lost lock, and after an outage that outlasts the lease.
+    /// The manual allows a repeat after a crash. With a warning, it allows one after a lost lock, and after an outage
+    /// that outlasts the lease.
     pub(super) fn judge_jobs(&mut self, op_timeout: Duration) {
         for success in std::mem::take(&mut self.successes) {
             let Success { process, held, occasion, rest_of_lease, is_confirmed, repeated_by, .. } = success;

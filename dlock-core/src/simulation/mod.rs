@@ -1,4 +1,5 @@
-//! A seeded simulation of whole clients. Real [`Locks`](crate::Locks) use the public API, on manual clocks and on one thread.
+//! A seeded simulation of whole clients. Real [`Locks`](crate::Locks) use the public API, on manual clocks and on one
+//! thread.
 //!
 //! | module | job |
 //! |---|---|
@@ -19,10 +20,10 @@
 //! | `network`, `records`, `sessions`, `notes` | the two stores, and the requests to them |
 //! | `chance`, `events` | the seeded random numbers, and what the library logs |
 //!
-//! `DLOCK_SIMULATION_SEED=7` repeats one run, and prints its steps. `DLOCK_SIMULATION_SEEDS` sets how many seeds to try, and
-//! `DLOCK_SIMULATION_SECONDS` for how long. Each search begins at seed 0, or at `DLOCK_SIMULATION_FIRST`. It uses all cores, or
-//! `DLOCK_SIMULATION_THREADS`. A search goes beyond its limits until it has met each situation, and fails if it can't. Without
-//! `DLOCK_SIMULATION_SECONDS`, it tries the same seeds on every machine.
+//! `DLOCK_SIMULATION_SEED=7` repeats one run, and prints its steps. `DLOCK_SIMULATION_SEEDS` sets how many seeds to
+//! try, and `DLOCK_SIMULATION_SECONDS` for how long. Each search begins at seed 0, or at `DLOCK_SIMULATION_FIRST`. It
+//! uses all cores, or `DLOCK_SIMULATION_THREADS`. A search goes beyond its limits until it has met each situation, and
+//! fails if it can't. Without `DLOCK_SIMULATION_SECONDS`, it tries the same seeds on every machine.
 
 mod audit;
 mod call;

@@ -140,7 +140,8 @@ impl Model {
         self.history.violations.push((rule, what.to_string()));
     }
 
-    /// Whether the store must still have this lease. Unlike `is_valid`, this does not tell the library that its caller has seen a loss.
+    /// Whether the store must still have this lease. Unlike `is_valid`, this does not tell the library that its caller
+    /// has seen a loss.
     pub(super) fn is_intact(&self, process: usize, held: &Held) -> bool {
         self.clock.now() < held.valid_until() && !self.dead.contains(&process) && !self.broken.contains(&held.holder())
     }

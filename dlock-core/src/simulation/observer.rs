@@ -69,7 +69,8 @@ fn check_holder(world: &World, key: &LockKey, holder: &HolderInfo, asked: Moment
     }
 }
 
-/// Adopts a ticket that a program has received, and breaks one whose process has ended before it could take the ticket back.
+/// Adopts a ticket that a program has received, and breaks one whose process has ended before it could take the ticket
+/// back.
 async fn take_back(world: &World, observer: &Process, lock: &LockInfo, holder: &HolderInfo) {
     let mut tickets = Vec::new();
     let mut is_late = false;
@@ -84,8 +85,8 @@ async fn take_back(world: &World, observer: &Process, lock: &LockInfo, holder: &
     let label = holder.label.as_deref().unwrap_or_default();
     let is_cut_off =
         |(number, process): &(usize, Process)| Some(*number) == number_of(label) && process.crashed.is_fired();
-    // After a step of the store's clock, an expired ticket may stay for its whole time again (rule C2). In the old store of a move,
-    // nobody can adopt it (rule M5).
+    // After a step of the store's clock, an expired ticket may stay for its whole time again (rule C2). In the old
+    // store of a move, nobody can adopt it (rule M5).
     let is_distrusted =
         is_late && world.settings.stores == Stores::RecordsToSessions && locked(&world.table).has_stepped();
     if is_distrusted || locked(&world.cut_off).iter().any(is_cut_off) {

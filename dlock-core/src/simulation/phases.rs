@@ -1,5 +1,5 @@
-//! The phases of a run. The programs first work during the faults. When the stores have recovered, the same clients work again, and
-//! nothing excuses a failure.
+//! The phases of a run. The programs first work during the faults. When the stores have recovered, the same clients
+//! work again, and nothing excuses a failure.
 
 use super::call::Call;
 use super::model::Rule;
@@ -105,7 +105,8 @@ impl World {
         let now = self.clock.now();
         let mut limit = now + ROLL_CALL;
         for key in work::KEYS {
-            // A client that has just noticed a step of the store's clock waits for an expired entry once more (rule C2).
+            // A client that has just noticed a step of the store's clock waits for an expired entry once more (rule
+            // C2).
             if locked(&self.table).has_distrusted_entries(&LockKey::new(*key).unwrap(), now) {
                 limit = limit + self.settings.ttl * 2;
             }

@@ -1,4 +1,5 @@
-//! Checks that the clients do in time what they must do. A fault excuses only the process that it has hit, and only for a while.
+//! Checks that the clients do in time what they must do. A fault excuses only the process that it has hit, and only for
+//! a while.
 
 use super::model::{Hold, Model, Rule};
 use super::settings::Stores;
@@ -14,8 +15,8 @@ use std::time::Duration;
 const A_MOMENT: Duration = Duration::from_millis(500);
 /// A healthy waiter gets a free lock within this time.
 const LONGEST_IDLE_LOCK: Duration = Duration::from_millis(1_500);
-/// Nothing wakes a client that was already waiting when a lock got a shorter time. `Lock::at_least` and `LockGuard::into_ticket` document
-/// this delay.
+/// Nothing wakes a client that was already waiting when a lock got a shorter time. `Lock::at_least` and
+/// `LockGuard::into_ticket` document this delay.
 const AFTER_A_SHORTER_TIME: Duration = Duration::from_secs(5);
 /// The longest pause between two attempts.
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
@@ -50,7 +51,8 @@ pub(super) struct Interest {
 }
 
 impl World {
-    /// A holder renews its lease after a third of its time, and keeps trying. So only trouble until the deadline can cost it the lock.
+    /// A holder renews its lease after a third of its time, and keeps trying. So only trouble until the deadline can
+    /// cost it the lock.
     pub(super) fn audit_renewals(&self, model: &mut Model) {
         let now = self.clock.now();
         let ttl = self.settings.ttl;
@@ -168,7 +170,8 @@ impl World {
             || !process.host.trouble_within(since..now, ttl + op_timeout).is_zero()
     }
 
-    /// Soon after its last call for a key, a process must have left that lock and its queue, except for what it has parked.
+    /// Soon after its last call for a key, a process must have left that lock and its queue, except for what it has
+    /// parked.
     pub(super) fn audit_leftovers(&self) {
         let now = self.clock.now();
         let mut model = self.model();
@@ -195,7 +198,8 @@ impl World {
         }
     }
 
-    /// Whether the releases and withdrawals of a process must have reached the stores. The client repeats them for one TTL.
+    /// Whether the releases and withdrawals of a process must have reached the stores. The client repeats them for one
+    /// TTL.
     fn has_caught_up(&self, process: &Process) -> bool {
         let now = self.clock.now();
         let ttl = self.settings.ttl;

@@ -45,7 +45,8 @@ pub(super) struct Table {
 }
 
 impl Table {
-    /// The lock `ahead` was last used before the store's clock was set back by a day, so its tokens are ahead of that clock.
+    /// The lock `ahead` was last used before the store's clock was set back by a day, so its tokens are ahead of that
+    /// clock.
     pub(super) fn new(ahead: Option<&str>, has_gates: bool) -> Self {
         let mut table = Self { has_gates, combines_reads: has_gates || super::chance::one_in(2), ..Self::default() };
         table.now = table.time_at(Moment::MIN);
@@ -139,7 +140,8 @@ impl Table {
     fn check_order(&mut self, key: &LockKey, next: &Record) {
         let Some((_, before)) = self.rows.get(key) else { return };
         let place = |id: &HolderId| before.entries().position(|(entry, _)| entry.id == *id);
-        // After a lost reply, one write can remove a request's expired lease or place, and add the request to the end of the queue.
+        // After a lost reply, one write can remove a request's expired lease or place, and add the request to the end
+        // of the queue.
         let has_joined_again = |entry: &Entry| {
             before
                 .entries()

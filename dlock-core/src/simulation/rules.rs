@@ -1,6 +1,7 @@
 //! [`Rule`]: what a run can get wrong, and the situation in which it can.
 
-/// Each rule names its situation. The code that judges the rule reports that situation with [`Model::meet`](super::model::Model::meet).
+/// Each rule names its situation. The code that judges the rule reports that situation with
+/// [`Model::meet`](super::model::Model::meet).
 macro_rules! rules {
     ($($rule:ident: $situation:literal,)*) => {
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

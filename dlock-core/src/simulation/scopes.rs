@@ -100,7 +100,8 @@ impl Call {
         Ok(())
     }
 
-    /// Takes each lock inside the earlier ones, as nested commands do. Scopes don't follow such waits, so these have their own keys.
+    /// Takes each lock inside the earlier ones, as nested commands do. Scopes don't follow such waits, so these have
+    /// their own keys.
     pub(super) async fn nested(&self) -> Result<()> {
         let _in_graph = InGraph(self);
         let mut guards: Vec<LockGuard> = Vec::new();

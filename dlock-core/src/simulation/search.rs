@@ -9,8 +9,8 @@ use std::ops::Range;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-/// A search that has not met each situation goes on for this many seeds, whatever its limits. So neither a slow machine nor the
-/// luck of a few seeds fails it.
+/// A search that has not met each situation goes on for this many seeds, whatever its limits. So neither a slow machine
+/// nor the luck of a few seeds fails it.
 const SEEDS_FOR_RARE_SITUATIONS: u64 = 1_000;
 
 /// It goes on in steps of this many seeds, so that the speed of its threads does not decide which seeds it tries.

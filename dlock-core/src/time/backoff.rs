@@ -5,8 +5,8 @@ use std::time::Duration;
 const FIRST_PAUSE: Duration = Duration::from_millis(10);
 pub(crate) const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
-/// The pauses between retries, which double from 10 ms up to 1 s. Each pause is shortened by a random amount, so that clients do
-/// not all retry at the same time.
+/// The pauses between retries, which double from 10 ms up to 1 s. Each pause is shortened by a random amount, so that
+/// clients do not all retry at the same time.
 pub fn backoff() -> impl Iterator<Item = Duration> + Send {
     std::iter::successors(Some(0u32), |failures| Some(failures.saturating_add(1)))
         .map(|failures| pause_after(failures, LONGEST_PAUSE))

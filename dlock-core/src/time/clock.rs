@@ -120,7 +120,8 @@ impl Clock {
         timer
     }
 
-    /// Resolves at `moment`. On systems other than Linux, it may resolve up to a second later if the machine was suspended.
+    /// Resolves at `moment`. On systems other than Linux, it may resolve up to a second later if the machine was
+    /// suspended.
     ///
     /// # Cancel safety
     /// Cancel-safe.

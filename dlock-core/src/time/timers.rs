@@ -1,7 +1,7 @@
 //! [`Timers`]: wakes tasks at given moments, without a tokio runtime.
 //!
-//! tokio's timers stop while their runtime is parked, and while the worker that ran them last is blocked. Renewals and time limits must
-//! not depend on that, so one thread per process runs the timers of the system clock.
+//! tokio's timers stop while their runtime is parked, and while the worker that ran them last is blocked. Renewals and
+//! time limits must not depend on that, so one thread per process runs the timers of the system clock.
 
 use super::moment::{Moment, system_now};
 use crate::types::fork::Process;
@@ -34,8 +34,8 @@ pub(crate) struct Timer {
     key: (Moment, u64),
 }
 
-/// The timers of the system clock in one process. A forked child has no timer thread, and may have inherited a locked mutex. So it
-/// appends timers of its own to the list.
+/// The timers of the system clock in one process. A forked child has no timer thread, and may have inherited a locked
+/// mutex. So it appends timers of its own to the list.
 struct OfProcess {
     process: Process,
     timers: Arc<Timers>,

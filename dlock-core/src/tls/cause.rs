@@ -1,40 +1,45 @@
 //! Names the cause of a failed connection.
 //!
-//! Drivers report a TLS problem like an outage. This module looks only at the first connection. Later, the same problem may be a server
-//! that is being restarted with a new certificate, and the client must keep trying.
+//! Drivers report a TLS problem like an outage. This module looks only at the first connection. Later, the same problem
+//! may be a server that is being restarted with a new certificate, and the client must keep trying.
 
 use super::schemes::TlsSchemes;
 use crate::types::tls_mismatch::TlsMismatch;
 use crate::{Error, ErrorKind, StoreUrl};
 
-/// Phrases in the errors of rustls and of servers, each with the message for it. The drivers pass many of these errors on only as text.
+/// Phrases in the errors of rustls and of servers, each with the message for it. The drivers pass many of these errors
+/// on only as text.
 const TLS_CAUSES: &[(&[&str], &str)] = &[
     (
         &["CaUsedAsEndEntity"],
-        "the server's certificate is not trusted, because it is marked as an authority; name it with ca=, or if you already do, make a \
-         new one with `openssl req -x509 -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:host`",
+        "the server's certificate is not trusted, because it is marked as an authority; name it with ca=, or if you \
+         already do, make a new one with `openssl req -x509 -addext basicConstraints=CA:FALSE -addext \
+         subjectAltName=DNS:host`",
     ),
     (
         &["UnknownIssuer", "invalid peer certificate: BadSignature"],
-        "the server's certificate is not trusted, because its authority is unknown; add ca= (also called tls_ca or sslrootcert) with a \
-         PEM file of the authority that signed it",
+        "the server's certificate is not trusted, because its authority is unknown; add ca= (also called tls_ca or \
+         sslrootcert) with a PEM file of the authority that signed it",
     ),
     (
         &["not valid for any names"],
-        "the server's certificate is not trusted, because it has no subjectAltName; make a new one that has the host's name there",
+        "the server's certificate is not trusted, because it has no subjectAltName; make a new one that has the \
+         host's name there",
     ),
     (
         &["not valid for name", "NotValidForName"],
-        "the server's certificate is not trusted, because it is for another name; use a host name that the certificate lists",
+        "the server's certificate is not trusted, because it is for another name; use a host name that the \
+         certificate lists",
     ),
     (
         &["invalid peer certificate: certificate expired", "invalid peer certificate: certificate not valid yet"],
-        "the server's certificate is not trusted, because it has expired or is not valid yet; renew it, or set this machine's clock",
+        "the server's certificate is not trusted, because it has expired or is not valid yet; renew it, or set this \
+         machine's clock",
     ),
     (
         &["UnsupportedCertVersion"],
-        "the server's certificate is of X.509 version 1, which is not supported; make a new one with a subjectAltName, which gives \
-         version 3",
+        "the server's certificate is of X.509 version 1, which is not supported; make a new one with a \
+         subjectAltName, which gives version 3",
     ),
     (&["invalid peer certificate"], "the server's certificate is not trusted; check it, and the parameter ca"),
     (
@@ -46,7 +51,8 @@ const TLS_CAUSES: &[(&[&str], &str)] = &[
             "alert: CertificateExpired",
             "alert: UnsupportedCertificate",
         ],
-        "the server needs a client certificate that it trusts; add cert= and key=, or check who signed the certificate and when it expires",
+        "the server needs a client certificate that it trusts; add cert= and key=, or check who signed the \
+         certificate and when it expires",
     ),
     (
         &["server does not support TLS"],
@@ -54,7 +60,8 @@ const TLS_CAUSES: &[(&[&str], &str)] = &[
     ),
     (
         &["alert: ProtocolVersion", "alert: HandshakeFailure", "peer is incompatible"],
-        "the server refused the TLS handshake; check that it offers TLS 1.2 or 1.3, and whether it needs cert= and key=",
+        "the server refused the TLS handshake; check that it offers TLS 1.2 or 1.3, and whether it needs cert= and \
+         key=",
     ),
 ];
 

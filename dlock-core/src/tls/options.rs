@@ -9,8 +9,8 @@ use rustls::pki_types::{PrivateKeyDer, ServerName};
 use std::fmt;
 use std::sync::Arc;
 
-/// The authorities that a client trusts, its own certificate, and the name that it expects in the server's certificate. By default, the
-/// client trusts the authorities of the operating system, and has no certificate.
+/// The authorities that a client trusts, its own certificate, and the name that it expects in the server's certificate.
+/// By default, the client trusts the authorities of the operating system, and has no certificate.
 ///
 /// All input is checked when it is added. No error shows the content of a file.
 #[derive(Clone, Default)]
@@ -44,7 +44,8 @@ impl TlsOptions {
         Ok(options)
     }
 
-    /// Reads the files with the authorities, the client's certificate and its key. For `ca`, the word `system` means the default.
+    /// Reads the files with the authorities, the client's certificate and its key. For `ca`, the word `system` means
+    /// the default.
     ///
     /// # Errors
     /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if a file can't be read or used.
@@ -70,7 +71,8 @@ impl TlsOptions {
         Ok(options)
     }
 
-    /// Trusts the certificates in `pem` instead of the system's. `what` names them in messages, as in "the ca file /etc/ca.pem".
+    /// Trusts the certificates in `pem` instead of the system's. `what` names them in messages, as in "the ca file
+    /// /etc/ca.pem".
     ///
     /// # Errors
     /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the text has no valid certificate.
@@ -83,7 +85,8 @@ impl TlsOptions {
     /// Sets the client's certificate and its private key. Each is a pair of its name for messages and its PEM text.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if one of them can't be used, or if they don't belong together.
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if one of them can't be used, or if they don't belong
+    /// together.
     pub fn with_identity(mut self, cert: (&str, &str), key: (&str, &str)) -> Result<Self> {
         self.identity = Some(Arc::new(Identity::from_pem(cert, key).map_err(invalid)?));
         self.files.identity = None;
@@ -100,8 +103,9 @@ impl TlsOptions {
         Ok(self)
     }
 
-    /// Accepts any certificate from the server, so that anybody on the network can pose as the server. Use this only for another
-    /// program's configuration that asks for it, such as a kubeconfig. It affects only [`client_config`](Self::client_config).
+    /// Accepts any certificate from the server, so that anybody on the network can pose as the server. Use this only
+    /// for another program's configuration that asks for it, such as a kubeconfig. It affects only
+    /// [`client_config`](Self::client_config).
     #[must_use]
     pub fn trusting_any_server(mut self) -> Self {
         self.trusts_any_server = true;
@@ -116,8 +120,8 @@ impl TlsOptions {
         self
     }
 
-    /// These options with what their files contain now. If a file can't be used, for example because it is half written, its earlier
-    /// content stays.
+    /// These options with what their files contain now. If a file can't be used, for example because it is half
+    /// written, its earlier content stays.
     #[must_use]
     pub fn current(&self) -> Self {
         let mut current = self.clone();
@@ -145,9 +149,9 @@ impl TlsOptions {
             .map_err(|_| Error::invalid_config("the TLS domain is not valid; use a host name or an IP address"))
     }
 
-    /// The settings for rustls. Prefer them to the PEM texts, because they also work with a client certificate of X.509 version 1, and
-    /// with a server whose self-signed certificate is marked as an authority. They read the files again for each connection, so that
-    /// certificates can be renewed.
+    /// The settings for rustls. Prefer them to the PEM texts, because they also work with a client certificate of X.509
+    /// version 1, and with a server whose self-signed certificate is marked as an authority. They read the files
+    /// again for each connection, so that certificates can be renewed.
     ///
     /// # Errors
     /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if no authority is given and the operating system has none.
@@ -182,7 +186,8 @@ impl TlsOptions {
     /// The client's certificate and its key as clean PEM, for a driver that builds its own settings for rustls.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the certificate is of X.509 version 1, which such a driver can't send.
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the certificate is of X.509 version 1, which such a driver
+    /// can't send.
     pub fn identity_pem(&self) -> Result<Option<(String, String)>> {
         self.identity.as_deref().map(Identity::pem).transpose().map_err(invalid)
     }
@@ -192,7 +197,8 @@ impl TlsOptions {
     }
 }
 
-/// The provider for rustls: the one that the program has installed, or else ring with the feature `tls`, or else rustls's only one.
+/// The provider for rustls: the one that the program has installed, or else ring with the feature `tls`, or else
+/// rustls's only one.
 ///
 /// # Errors
 /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the program must choose a provider.
@@ -200,11 +206,12 @@ pub fn crypto_provider() -> Result<Arc<CryptoProvider>> {
     dlock_tls::provider().map_err(invalid)
 }
 
-/// Reads the first private key in a PEM text. The text's line breaks may have become spaces or `\n`. `what` begins each error message,
-/// for example "the key file /etc/key.pem".
+/// Reads the first private key in a PEM text. The text's line breaks may have become spaces or `\n`. `what` begins each
+/// error message, for example "the key file /etc/key.pem".
 ///
 /// # Errors
-/// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the text has no key, or an encrypted one. The error shows nothing of the text.
+/// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the text has no key, or an encrypted one. The error shows
+/// nothing of the text.
 pub fn private_key(what: &str, text: &str) -> Result<PrivateKeyDer<'static>> {
     dlock_tls::private_key(what, text).map_err(invalid)
 }

@@ -1,5 +1,5 @@
-//! Finds out why a server closes connections, or does not reply. A client sees no more than that if it has the wrong scheme, and often
-//! also if the server refuses its certificate.
+//! Finds out why a server closes connections, or does not reply. A client sees no more than that if it has the wrong
+//! scheme, and often also if the server refuses its certificate.
 
 use super::cause::Probed;
 use super::options::TlsOptions;
@@ -14,8 +14,8 @@ use tokio::time::{Instant, timeout_at};
 /// The longest time that the probe may add to a failed connection.
 const LIMIT: Duration = Duration::from_secs(1);
 
-/// Runs `connect`. If it fails like an outage, also probes the URL's first host. The probe sends no password, and ends within the URL's
-/// `op_timeout`.
+/// Runs `connect`. If it fails like an outage, also probes the URL's first host. The probe sends no password, and ends
+/// within the URL's `op_timeout`.
 pub(crate) async fn with_probe<T>(
     url: &StoreUrl,
     schemes: TlsSchemes,

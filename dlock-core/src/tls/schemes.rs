@@ -41,7 +41,8 @@ impl TlsSchemes {
         Error::invalid_config(format!("the parameter {name} is for TLS; write {secure}:// instead of {plain}://"))
     }
 
-    /// Returns whether a parameter turns TLS or its checks on or off. Fails unless it asks for what the scheme does anyway.
+    /// Returns whether a parameter turns TLS or its checks on or off. Fails unless it asks for what the scheme does
+    /// anyway.
     pub(crate) fn check_switch(self, url: &StoreUrl, name: &str, value: &str) -> Result<bool> {
         let is_secure = url.scheme == self.secure;
         let Self { plain, secure, .. } = self;

@@ -3,8 +3,8 @@
 use serde::Serialize;
 use std::time::{Duration, SystemTime};
 
-/// A larger difference between the clocks is worth a warning. It is well above a round trip plus the second by which some stores
-/// round their time.
+/// A larger difference between the clocks is worth a warning. It is well above a round trip plus the second by which
+/// some stores round their time.
 const SKEW: Duration = Duration::from_secs(5);
 
 /// The store's version, and the settings that decide whether the store is fit for locks. `dlock doctor` prints it.

@@ -53,8 +53,8 @@ pub enum Effect {
 
 /// The error type of all operations.
 ///
-/// `Display` shows one sentence, such as `redis: could not renew "jobs/7": the server did not answer`. [`Error::chain`] adds the
-/// underlying errors.
+/// `Display` shows one sentence, such as `redis: could not renew "jobs/7": the server did not answer`. [`Error::chain`]
+/// adds the underlying errors.
 #[derive(Clone)]
 pub struct Error(Box<Inner>);
 
@@ -81,8 +81,8 @@ struct Inner {
 }
 
 impl Error {
-    /// Creates an error for an operation that did not change the store. Write `message` in lower case. If the caller can fix the
-    /// problem, end the message by saying how.
+    /// Creates an error for an operation that did not change the store. Write `message` in lower case. If the caller
+    /// can fix the problem, end the message by saying how.
     pub fn new(kind: ErrorKind, message: impl Into<Cow<'static, str>>) -> Self {
         Self(Box::new(Inner {
             kind,
@@ -103,7 +103,8 @@ impl Error {
         }))
     }
 
-    /// Creates an error of the kind [`ErrorKind::InvalidConfig`]. Name the invalid setting in `message`, and say how to fix it.
+    /// Creates an error of the kind [`ErrorKind::InvalidConfig`]. Name the invalid setting in `message`, and say how to
+    /// fix it.
     pub fn invalid_config(message: impl Into<Cow<'static, str>>) -> Self {
         Self::new(ErrorKind::InvalidConfig, message)
     }
@@ -126,8 +127,8 @@ impl Error {
         self.with_effect(Effect::NotApplied)
     }
 
-    /// Whether a request that has failed after the time `took` has gone unanswered, as on a dead connection (rule K7). A driver may also
-    /// spend that time on refused connections, but then knows that it has sent nothing.
+    /// Whether a request that has failed after the time `took` has gone unanswered, as on a dead connection (rule K7).
+    /// A driver may also spend that time on refused connections, but then knows that it has sent nothing.
     pub(crate) fn is_unanswered(&self, took: Duration, op_timeout: Duration) -> bool {
         let may_be_sent = self.effect() == Effect::Unknown || self.0.is_of_read;
         self.is_retryable() && may_be_sent && took >= op_timeout / 4 * 3
@@ -171,8 +172,8 @@ impl Error {
         matches!(self.kind(), ErrorKind::Corrupt | ErrorKind::Unsupported)
     }
 
-    /// Adds the operation, such as `"acquire"`, and the key of the affected lock. Does not overwrite an existing operation or
-    /// key.
+    /// Adds the operation, such as `"acquire"`, and the key of the affected lock. Does not overwrite an existing
+    /// operation or key.
     #[must_use]
     pub fn during(mut self, operation: &'static str, key: Option<&LockKey>) -> Self {
         self.0.operation = self.0.operation.or(Some(operation));
@@ -256,7 +257,8 @@ impl Error {
         self.0.kind == ErrorKind::Unavailable
     }
 
-    /// Records that a call has already given this error its time to pass, so that an outer call does not wait for that time again.
+    /// Records that a call has already given this error its time to pass, so that an outer call does not wait for that
+    /// time again.
     pub(crate) fn lasted(mut self) -> Self {
         self.0.has_lasted = true;
         self

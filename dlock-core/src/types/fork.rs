@@ -5,8 +5,8 @@ use rand::rngs::OsRng;
 
 /// Returns 64 random bits for an id or a version (rule E2).
 ///
-/// The bits come from the operating system. A generator in the process, such as `rand::random`, would give two forked workers the
-/// same numbers.
+/// The bits come from the operating system. A generator in the process, such as `rand::random`, would give two forked
+/// workers the same numbers.
 ///
 /// # Panics
 /// Panics if the operating system has no source of random numbers.
@@ -24,7 +24,8 @@ pub(crate) fn random_bytes<const N: usize>() -> [u8; N] {
     bytes
 }
 
-/// Remembers the process that created it. A forked child has a copy of its parent's memory and connections, but none of its threads.
+/// Remembers the process that created it. A forked child has a copy of its parent's memory and connections, but none of
+/// its threads.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Process(forkguard::Guard);

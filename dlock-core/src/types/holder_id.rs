@@ -17,7 +17,8 @@ impl HolderId {
     /// A new random id.
     pub fn random() -> Self {
         let mut text = [0; uuid::fmt::Simple::LENGTH];
-        // `Uuid::new_v4` would repeat ids in forked workers if any crate of the program enabled uuid's feature `fast-rng`.
+        // `Uuid::new_v4` would repeat ids in forked workers if any crate of the program enabled uuid's feature
+        // `fast-rng`.
         let id = uuid::Builder::from_random_bytes(crate::types::fork::random_bytes()).into_uuid();
         Self((&*id.simple().encode_lower(&mut text)).into())
     }

@@ -47,12 +47,14 @@ pub struct HolderInfo {
     /// The time until the lease expires if it is not renewed. In JSON, the field is `remaining_ms`.
     #[serde(rename = "remaining_ms", serialize_with = "as_millis")]
     pub remaining: Option<Duration>,
-    /// When the holder acquired the lock. On etcd, ZooKeeper and Consul, this is the time of the request instead. Use this
-    /// time only for display, because it may come from the holder's clock. In JSON, the time is an RFC 3339 timestamp.
+    /// When the holder acquired the lock. On etcd, ZooKeeper and Consul, this is the time of the request instead. Use
+    /// this time only for display, because it may come from the holder's clock. In JSON, the time is an RFC 3339
+    /// timestamp.
     #[serde(serialize_with = "as_rfc3339")]
     pub since: Option<SystemTime>,
-    /// Whether this is another program's value without an expiry. Such a value is probably no lock, but data under the same key: it
-    /// blocks the lock for good, and breaking the lock deletes it. In JSON, the field appears only if it is `true`.
+    /// Whether this is another program's value without an expiry. Such a value is probably no lock, but data under the
+    /// same key: it blocks the lock for good, and breaking the lock deletes it. In JSON, the field appears only if
+    /// it is `true`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_foreign_data: bool,
     /// When a finished job ends by the wall clock, in a store that has no clock of its own (rule P3).

@@ -17,24 +17,25 @@ pub struct JobHistory {
     pub runs: Vec<JobRun>,
     /// The newest run that has succeeded.
     pub last_success: Option<JobRun>,
-    /// The end of the first period after the last success. Without a success, the end of the first recorded period. `None` if the job
-    /// has no period, or is paused.
+    /// The end of the first period after the last success. Without a success, the end of the first recorded period.
+    /// `None` if the job has no period, or is paused.
     #[serde(serialize_with = "as_rfc3339")]
     pub overdue_at: Option<SystemTime>,
-    /// The next scheduled time, or the beginning of the next period. `None` if the store does not know it, or a pause has no end.
+    /// The next scheduled time, or the beginning of the next period. `None` if the store does not know it, or a pause
+    /// has no end.
     ///
-    /// The store does not know a job's limit of `attempts`, and assumes that they are used up. If some are left and the
-    /// schedule has changed, the job may run sooner. If nobody starts that run, it does not show as missed.
+    /// The store does not know a job's limit of `attempts`, and assumes that they are used up. If some are left and
+    /// the schedule has changed, the job may run sooner. If nobody starts that run, it does not show as missed.
     ///
     /// A new schedule may miss a time before its first run, while the old one has missed none. This time then comes
     /// from the old schedule, until a replica with the new one starts.
     #[serde(serialize_with = "as_rfc3339")]
     pub next_at: Option<SystemTime>,
-    /// The first scheduled time since the last run for which no run has begun, from at most a minute after that time. Only a spawned
-    /// job or one with a cron schedule can miss a time, and only while it is not paused.
+    /// The first scheduled time since the last run for which no run has begun, from at most a minute after that time.
+    /// Only a spawned job or one with a cron schedule can miss a time, and only while it is not paused.
     ///
-    /// A new schedule that has had no run may come from a deployment that was rolled back. So the job has missed a time
-    /// only if both the new schedule and the schedule of the last run have missed one.
+    /// A new schedule that has had no run may come from a deployment that was rolled back. So the job has missed a
+    /// time only if both the new schedule and the schedule of the last run have missed one.
     #[serde(serialize_with = "as_rfc3339")]
     pub missed_at: Option<SystemTime>,
     /// The pause that is in force.
@@ -116,8 +117,9 @@ pub struct JobPause {
 }
 
 impl JobHistory {
-    /// The time after which a run is probably stuck: three times the longest recorded success, and at least a minute. `None` with
-    /// fewer than three successes. Each recorded run that was stopped at this limit doubles it, so that work which has grown can finish.
+    /// The time after which a run is probably stuck: three times the longest recorded success, and at least a minute.
+    /// `None` with fewer than three successes. Each recorded run that was stopped at this limit doubles it, so that
+    /// work which has grown can finish.
     pub fn usual_max_hold(&self) -> Option<Duration> {
         let successes = self.runs.iter().filter(|run| run.state == RunState::Succeeded).filter_map(|run| run.duration);
         if successes.clone().count() < 3 {
@@ -157,7 +159,8 @@ pub struct JobRun {
     /// When the run began.
     #[serde(serialize_with = "as_time")]
     pub started: SystemTime,
-    /// How long the run took. `None` if no end was recorded, or if the work never started. In JSON, the field is `duration_ms`.
+    /// How long the run took. `None` if no end was recorded, or if the work never started. In JSON, the field is
+    /// `duration_ms`.
     #[serde(rename = "duration_ms", serialize_with = "as_millis")]
     pub duration: Option<Duration>,
     /// How the run went.

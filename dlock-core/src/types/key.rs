@@ -45,8 +45,8 @@ impl LockKey {
         &self.0
     }
 
-    /// The key with `*` in place of each id. An id is a word with a digit, or hexadecimal words that hyphens join, as in a UUID. Locks
-    /// with the same pattern are of one kind: see [`Lock::group`](crate::Lock::group).
+    /// The key with `*` in place of each id. An id is a word with a digit, or hexadecimal words that hyphens join, as
+    /// in a UUID. Locks with the same pattern are of one kind: see [`Lock::group`](crate::Lock::group).
     ///
     /// ```
     /// # use dlock_core::LockKey;
@@ -59,8 +59,8 @@ impl LockKey {
 
     /// The key as a single path segment, for stores that name their entries by path (rule Q1).
     ///
-    /// Slashes, percent signs, spaces, a leading dot and non-ASCII characters are percent-encoded. Different keys have different
-    /// segments.
+    /// Slashes, percent signs, spaces, a leading dot and non-ASCII characters are percent-encoded. Different keys have
+    /// different segments.
     ///
     /// ```
     /// # use dlock_core::LockKey;
@@ -78,8 +78,8 @@ impl LockKey {
         (key.to_segment() == segment).then_some(key)
     }
 
-    /// The key as text, for stores that restrict the characters in names. ASCII letters, digits, `-`, `_` and the characters in
-    /// `plain` stay unchanged. Each remaining byte becomes `=` and two hexadecimal digits.
+    /// The key as text, for stores that restrict the characters in names. ASCII letters, digits, `-`, `_` and the
+    /// characters in `plain` stay unchanged. Each remaining byte becomes `=` and two hexadecimal digits.
     ///
     /// ```
     /// # use dlock_core::LockKey;
@@ -99,8 +99,8 @@ impl LockKey {
         text
     }
 
-    /// Decodes the output of [`to_plain_text`](Self::to_plain_text). `plain` must contain the same characters that were used to
-    /// encode the key. `None` if the text is invalid.
+    /// Decodes the output of [`to_plain_text`](Self::to_plain_text). `plain` must contain the same characters that were
+    /// used to encode the key. `None` if the text is invalid.
     pub fn from_plain_text(text: &str, plain: &str) -> Option<Self> {
         let mut parts = text.split('=');
         let mut bytes = parts.next()?.as_bytes().to_vec();

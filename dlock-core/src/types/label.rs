@@ -1,4 +1,5 @@
-//! The marks with which a stored label says what its holder is, and how a user's label is kept apart from them (rule P5).
+//! The marks with which a stored label says what its holder is, and how a user's label is kept apart from them (rule
+//! P5).
 
 /// The beginnings of the labels of parked locks. Every client and every tool of the store shows them.
 pub(crate) const FINISHED: &str = "[finished] ";

@@ -86,8 +86,8 @@ impl From<Tally> for [u32; 3] {
 /// The stored names are short, so that many runs fit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Run {
-    /// Orders the runs. It follows the wall clock but never goes back, so it also orders the runs of two stores. A token would go back
-    /// after a restore.
+    /// Orders the runs. It follows the wall clock but never goes back, so it also orders the runs of two stores. A
+    /// token would go back after a restore.
     #[serde(rename = "n")]
     pub(crate) number: u64,
     /// A random number, by which a caller finds its run after a lost reply.
@@ -111,14 +111,16 @@ pub(crate) struct Run {
     pub(crate) label: Option<String>,
     #[serde(rename = "e", skip_serializing_if = "Option::is_none")]
     pub(crate) detail: Option<String>,
-    /// How many attempts for its occasion this run has made it, so that older ones can make room. Only a job with a limit writes it,
-    /// and a client without attempts drops it.
+    /// How many attempts for its occasion this run has made it, so that older ones can make room. Only a job with a
+    /// limit writes it, and a client without attempts drops it.
     #[serde(rename = "k", skip_serializing_if = "Option::is_none")]
     pub(crate) count: Option<u32>,
-    /// In place of `count`, for a job whose interruptions use no attempt: how the earlier runs for this occasion have ended.
+    /// In place of `count`, for a job whose interruptions use no attempt: how the earlier runs for this occasion have
+    /// ended.
     #[serde(rename = "b", skip_serializing_if = "Option::is_none")]
     pub(crate) before: Option<Tally>,
-    /// In place of `duration`, if such a run was interrupted. To an earlier release, its work has then never started (rule N7).
+    /// In place of `duration`, if such a run was interrupted. To an earlier release, its work has then never started
+    /// (rule N7).
     #[serde(rename = "i", skip_serializing_if = "Option::is_none")]
     pub(crate) interrupted_after: Option<u64>,
     /// The job's period as text. Only the run for the latest period keeps it.
@@ -167,7 +169,8 @@ impl Run {
         self.state == RunState::Failed && self.interrupted_after.is_none()
     }
 
-    /// Whether the run has recorded the loss of its lock. With explicit attempts, only the detail says that it was broken.
+    /// Whether the run has recorded the loss of its lock. With explicit attempts, only the detail says that it was
+    /// broken.
     pub(crate) fn has_lost_its_lock(&self) -> bool {
         let names = |cause| self.detail == Some(Error::lost(cause).to_string());
         self.state == RunState::Failed
@@ -191,7 +194,8 @@ impl Run {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Ledger {
-    /// The numbers of the forgotten runs, which must not come back from the other store of a move. That store's own runs stay.
+    /// The numbers of the forgotten runs, which must not come back from the other store of a move. That store's own
+    /// runs stay.
     #[serde(default)]
     erased: BTreeSet<u64>,
     /// Newest first.
@@ -219,7 +223,8 @@ impl Ledger {
         self.runs.iter().filter(|run| run.state == RunState::Succeeded)
     }
 
-    /// The success for the latest period. Without one, the run for the earliest period, which says since when the job is overdue.
+    /// The success for the latest period. Without one, the run for the earliest period, which says since when the job
+    /// is overdue.
     fn deciding_period(&self) -> Option<&Run> {
         let latest = self.successes().filter(|run| run.span().is_some());
         let earliest = || self.runs.iter().filter(|run| run.span().is_some()).min_by_key(|run| run.span());
@@ -258,7 +263,8 @@ impl Ledger {
         self.runs.insert(0, Run { number, ..run.clone() });
     }
 
-    /// Records the end of a run. Returns `false` if the run is unknown, or if it claims a success after a newer run has begun (rule N2).
+    /// Records the end of a run. Returns `false` if the run is unknown, or if it claims a success after a newer run has
+    /// begun (rule N2).
     pub(crate) fn end(&mut self, ended: &Run) -> bool {
         let Some(index) = self.runs.iter().position(|run| run.identity() == ended.identity()) else { return false };
         let run = &mut self.runs[index];
@@ -379,8 +385,8 @@ impl Ledger {
         counted.filter(is_newest).take(REMEMBERED_IDS).map(Run::identity).collect()
     }
 
-    /// The text of the note. The oldest runs make room: an essential one gives up its label, and any other goes. Those that count
-    /// attempts go last.
+    /// The text of the note. The oldest runs make room: an essential one gives up its label, and any other goes. Those
+    /// that count attempts go last.
     pub(crate) fn into_text(mut self) -> String {
         let essential = self.essential();
         let mut wanted = &essential | &self.counting();

@@ -26,8 +26,9 @@ impl Mode {
         matches!((self, other), (Mode::Shared, Mode::Shared) | (Mode::Permit { .. }, Mode::Permit { .. }))
     }
 
-    /// Whether a client may request this mode while the lock is in use in mode `other`, on any backend. A permit agrees only with
-    /// permits that have the same limit. dlock's own backends also accept other limits; all other requests fail instead of waiting.
+    /// Whether a client may request this mode while the lock is in use in mode `other`, on any backend. A permit agrees
+    /// only with permits that have the same limit. dlock's own backends also accept other limits; all other
+    /// requests fail instead of waiting.
     pub fn agrees_with(self, other: Mode) -> bool {
         match (self, other) {
             (Mode::Permit { limit: a }, Mode::Permit { limit: b }) => a == b,

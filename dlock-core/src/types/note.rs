@@ -7,13 +7,15 @@ use serde::{Deserialize, Serialize};
 /// The beginning of the keys and names that a move uses for itself.
 pub(crate) const MOVE_KEYS: &str = "dlock-move/";
 
-/// A short text that a store keeps under a name, without expiry. dlock records a job's runs and a move's switch in notes.
+/// A short text that a store keeps under a name, without expiry. dlock records a job's runs and a move's switch in
+/// notes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Note {
     /// From 1 to [`MAX_BYTES`](Self::MAX_BYTES) bytes, without ASCII control characters.
     pub text: String,
-    /// What the store needs for its compare-and-swap, such as a revision or an ETag. Empty if the store compares the text.
+    /// What the store needs for its compare-and-swap, such as a revision or an ETag. Empty if the store compares the
+    /// text.
     pub version: String,
 }
 

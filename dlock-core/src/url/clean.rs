@@ -1,7 +1,7 @@
 //! Removes what shells, editors and secret stores put around a URL.
 //!
-//! Clients of different versions must find the same lock under the same setting. This module therefore removes only characters with
-//! which no released client could connect.
+//! Clients of different versions must find the same lock under the same setting. This module therefore removes only
+//! characters with which no released client could connect.
 
 use super::hints::{self, Tables};
 use crate::user_input::files::is_blank;
@@ -80,7 +80,8 @@ pub(crate) fn line_of_file<'a>(text: &'a str, file: &str) -> Result<&'a str> {
     }
 }
 
-/// Removes the comment from the line `NAME=value # comment` of an environment file. A `#` inside quotes belongs to the value.
+/// Removes the comment from the line `NAME=value # comment` of an environment file. A `#` inside quotes belongs to the
+/// value.
 fn without_comment(line: &str) -> &str {
     let assignment = line.strip_prefix("export ").unwrap_or(line).split_once('=');
     let Some((_, value)) = assignment.filter(|(name, _)| is_name(name.trim())) else { return line };

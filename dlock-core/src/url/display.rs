@@ -1,4 +1,5 @@
-//! Decides which parts of a URL a message may show. Users put secrets anywhere, so a part is hidden unless it is known to be harmless.
+//! Decides which parts of a URL a message may show. Users put secrets anywhere, so a part is hidden unless it is known
+//! to be harmless.
 
 use super::CLIENT_PARAMETERS;
 use super::clean::is_name;
@@ -31,7 +32,8 @@ pub(crate) fn is_secret(name: &str) -> bool {
     ["pass", "pwd", "secret", "token", "auth", "key", "sig"].iter().any(|word| name.contains(word))
 }
 
-/// A sign that the parser has divided a URL differently than its author meant, so that any part may hold a piece of a secret.
+/// A sign that the parser has divided a URL differently than its author meant, so that any part may hold a piece of a
+/// secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Doubt {
     /// An `@` follows the hosts, as in `scheme://app:123/rest-of-password@host`.
@@ -67,11 +69,13 @@ impl Doubt {
     fn advice(self) -> &'static str {
         match self {
             Self::AtSign => {
-                "the store URL has an @ after its hosts, so the password probably needs %-escapes: write / as %2F, ? as %3F and @ as %40"
+                "the store URL has an @ after its hosts, so the password probably needs %-escapes: write / as %2F, ? \
+                 as %3F and @ as %40"
             }
             Self::Slashes => "the store URL has a login but no host; write // after the scheme",
             Self::Separator => {
-                "the store URL has a parameter in the wrong place; write ? before the first parameter, and & before each other one"
+                "the store URL has a parameter in the wrong place; write ? before the first parameter, and & before \
+                 each other one"
             }
         }
     }
@@ -87,7 +91,8 @@ impl StoreUrl {
         is_secret(name) || self.value_of(name) == Some(Value::Secret)
     }
 
-    /// Servers and backends repeat names in their errors. If these names may be pieces of a password, only the kind of error is kept.
+    /// Servers and backends repeat names in their errors. If these names may be pieces of a password, only the kind of
+    /// error is kept.
     pub(crate) fn without_doubtful_parts(&self, error: Error) -> Error {
         let Some(doubt) = self.spelling.doubt else { return error };
         let happened = match error.kind() {
@@ -99,8 +104,8 @@ impl StoreUrl {
         if error.is_passing() { plain.passing() } else { plain }
     }
 
-    /// Whether a message may show the name of the parameter at this position. A name without a value may be a token. A name after a
-    /// secret may be the rest of a password that contains `&`.
+    /// Whether a message may show the name of the parameter at this position. A name without a value may be a token. A
+    /// name after a secret may be the rest of a password that contains `&`.
     pub(crate) fn may_show_name(&self, at: usize) -> bool {
         let (name, value) = &self.params[at];
         let follows_secret = self.params[..at].iter().any(|(earlier, _)| self.holds_secret(earlier));
@@ -129,8 +134,8 @@ impl StoreUrl {
         is_expected || name.len() <= 2 || self.hosts.is_empty()
     }
 
-    /// Many clients take a user without a password for a token. Users also write the password there by mistake, so such a user is
-    /// shown only if the URL `has_worked`.
+    /// Many clients take a user without a password for a token. Users also write the password there by mistake, so such
+    /// a user is shown only if the URL `has_worked`.
     fn may_show_user(&self, user: &str, has_worked: bool) -> bool {
         let passwords = [self.password(), self.param("password"), self.param("password_file")];
         let has_password = passwords.iter().flatten().any(|text| !text.is_empty());

@@ -21,7 +21,8 @@ pub(crate) fn missing_scheme(tables: Tables<'_>, port: u16) -> String {
     format!("the store URL has no scheme; put the kind of store in front, as in {example}")
 }
 
-/// The name that the user most likely meant: one that differs by a typing error, or else the beginning of what the user wrote.
+/// The name that the user most likely meant: one that differs by a typing error, or else the beginning of what the user
+/// wrote.
 pub(crate) fn nearest<'a>(wrong: &str, names: impl Iterator<Item = &'a str> + Clone) -> Option<&'a str> {
     let lower = wrong.to_lowercase();
     mistyped(wrong, names.clone())

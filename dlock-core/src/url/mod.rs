@@ -38,14 +38,16 @@ pub(crate) const CLIENT_PARAMETERS: &[&str] = &[
     "wait_through_outages",
 ];
 
-/// The URL of a store: `scheme://user:password@host:port,host:port/path?parameter=value`, or `scheme:path?parameter=value` for a
-/// store without hosts. `move:OLD|NEW` names two stores: see [`StoreMove`](crate::StoreMove).
+/// The URL of a store: `scheme://user:password@host:port,host:port/path?parameter=value`, or
+/// `scheme:path?parameter=value` for a store without hosts. `move:OLD|NEW` names two stores: see
+/// [`StoreMove`](crate::StoreMove).
 ///
-/// Percent-encode special characters. For example, write `#` as `%23`, `@` in a password as `%40`, and `+` in a parameter as
-/// `%2B`. White space and quotes around the URL are ignored.
+/// Percent-encode special characters. For example, write `#` as `%23`, `@` in a password as `%40`, and `+` in a
+/// parameter as `%2B`. White space and quotes around the URL are ignored.
 ///
-/// `Debug` and `Display` show only the parts that are known to be harmless. They hide the password, a user without a password, and the
-/// values of unknown parameters. Only a URL from [`Registry::parse`](crate::Registry::parse) knows its store's own parameters.
+/// `Debug` and `Display` show only the parts that are known to be harmless. They hide the password, a user without a
+/// password, and the values of unknown parameters. Only a URL from [`Registry::parse`](crate::Registry::parse) knows
+/// its store's own parameters.
 ///
 /// ```
 /// # use dlock_core as dlocks;
@@ -73,17 +75,18 @@ impl StoreUrl {
     /// The maximum length of a URL in bytes.
     pub const MAX_LENGTH: usize = 64 * 1024;
 
-    /// Reads a URL from a file, such as a mounted secret. The file may have comments and empty lines, or may be an environment file
-    /// that sets `DLOCK_URL`. If the file is a pipe, the call blocks until the writer is done.
+    /// Reads a URL from a file, such as a mounted secret. The file may have comments and empty lines, or may be an
+    /// environment file that sets `DLOCK_URL`. If the file is a pipe, the call blocks until the writer is done.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the file can't be read, or does not contain exactly one valid URL.
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the file can't be read, or does not contain exactly one
+    /// valid URL.
     pub fn from_file(path: impl AsRef<Path>) -> Result<Self> {
         Self::parse_file(path.as_ref(), &[])
     }
 
-    /// Marks the URL for a client that only inspects and lists. Connecting then creates nothing, and needs only the right to read. The
-    /// mark is not part of the URL's text, and does not keep the client from writing.
+    /// Marks the URL for a client that only inspects and lists. Connecting then creates nothing, and needs only the
+    /// right to read. The mark is not part of the URL's text, and does not keep the client from writing.
     #[must_use]
     pub fn read_only(&self) -> Self {
         let mut url = self.clone();
@@ -107,7 +110,8 @@ impl StoreUrl {
         self.spelling.is_jdbc
     }
 
-    /// Whether the store, or one store of a move, declares a property. Always `false` unless the URL comes from a registry.
+    /// Whether the store, or one store of a move, declares a property. Always `false` unless the URL comes from a
+    /// registry.
     pub fn has(&self, property: Property) -> bool {
         self.spelling.table.is_some_and(|table| table.properties.contains(&property))
             || self.stores.as_deref().into_iter().flatten().any(|store| store.has(property))
@@ -133,7 +137,8 @@ impl StoreUrl {
         self.password.as_deref()
     }
 
-    /// The password, or the file that the parameter `password_file` names. Call [`Secret::read`] for each new connection.
+    /// The password, or the file that the parameter `password_file` names. Call [`Secret::read`] for each new
+    /// connection.
     ///
     /// # Errors
     /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the URL has both, or if the file can't be read.
@@ -199,7 +204,8 @@ impl StoreUrl {
     /// The value of a boolean parameter. An empty value means `true`, and a missing parameter means `false`.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the value is not empty, `true`, `yes`, `on`, `1` or one of their opposites.
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the value is not empty, `true`, `yes`, `on`, `1` or one of
+    /// their opposites.
     pub fn flag(&self, name: &str) -> Result<bool> {
         let Some(value) = self.param(name) else { return Ok(false) };
         parse_flag(value).ok_or_else(|| self.bad_param(name, "write true or false"))
@@ -210,7 +216,8 @@ impl StoreUrl {
         self.params.push((name.to_owned(), value));
     }
 
-    /// Passes the client's prefix on to the drivers. A driver without a table is left out, because it might select other locks with it.
+    /// Passes the client's prefix on to the drivers. A driver without a table is left out, because it might select
+    /// other locks with it.
     pub(crate) fn set_prefix(&mut self, prefix: &str) {
         self.stores.as_deref_mut().into_iter().flatten().for_each(|store| store.set_prefix(prefix));
         if self.spelling.table.is_some() {

@@ -11,9 +11,10 @@ use percent_encoding::percent_decode_str;
 use std::path::Path;
 use std::str::FromStr;
 
-pub(crate) const UNVERIFIED: &str = "TLS without a check of the server is not offered; remove this setting, and add ca= with a file that \
-    holds the server's certificate or its authority's (`openssl s_client -connect HOST:PORT </dev/null >server.pem` saves the server's), and \
-    domain= if the certificate names another host";
+pub(crate) const UNVERIFIED: &str = "TLS without a check of the server is not offered; remove this setting, and add \
+                                     ca= with a file that holds the server's certificate or its authority's (`openssl \
+                                     s_client -connect HOST:PORT </dev/null >server.pem` saves the server's), and \
+                                     domain= if the certificate names another host";
 
 impl FromStr for StoreUrl {
     type Err = Error;
@@ -49,7 +50,8 @@ impl StoreUrl {
             tracing::warn!("{warning}");
         }
         url.spelling.is_jdbc = given.split(text).next().is_some_and(|front| front.contains("jdbc:"));
-        // Released clients refuse a URL with anything in front or with a line end, but they keep other blanks at its end.
+        // Released clients refuse a URL with anything in front or with a line end, but they keep other blanks at its
+        // end.
         let has_only_blanks_added = given.starts_with(text) && !given.contains(char::is_control);
         if has_only_blanks_added && given.len() > text.len() {
             url.spelling.blank_after = match url.params.last() {
@@ -107,7 +109,8 @@ fn parse(text: &str, tables: Tables<'_>) -> Result<StoreUrl> {
     Ok(url)
 }
 
-/// Reads the login and the hosts, and returns the path. The scheme and the login may be repeated, as in `scheme://a,scheme://b`.
+/// Reads the login and the hosts, and returns the path. The scheme and the login may be repeated, as in
+/// `scheme://a,scheme://b`.
 fn read_servers<'a>(url: &mut StoreUrl, mut rest: &'a str) -> Result<&'a str> {
     let repeated = format!("{}:", url.scheme);
     loop {
@@ -167,11 +170,13 @@ fn read_host(text: &str) -> Result<Host> {
         None => text.split_once(':').map_or((text, Some("")), |(name, port)| (name, Some(port))),
     };
     let port = match port {
-        // The port is optional, but `host:` is an error. Otherwise, the password in `user:/password@host` would become part of the path.
+        // The port is optional, but `host:` is an error. Otherwise, the password in `user:/password@host` would become
+        // part of the path.
         Some("") if !text.ends_with(':') => None,
         Some(port) => Some(port.parse().ok().filter(|port| *port != 0).ok_or_else(|| {
             Error::invalid_config(
-                "a port in the store URL is not a number from 1 to 65535, or the password needs %-escapes: write / as %2F and ? as %3F",
+                "a port in the store URL is not a number from 1 to 65535, or the password needs %-escapes: write / as \
+                 %2F and ? as %3F",
             )
         })?),
         None => return Err(Error::invalid_config("in the store URL, write an address in brackets as [address]:port")),
@@ -186,7 +191,8 @@ fn read_host(text: &str) -> Result<Host> {
 fn host_problem(text: &str) -> Option<&'static str> {
     let is_ipv6 = |text: &str| text.parse::<std::net::Ipv6Addr>().is_ok();
     Some(if text.starts_with("tcp(") || text.starts_with("unix(") {
-        "the store URL has a host in Go's notation; write host:port without tcp( ), or name a socket with the parameter socket"
+        "the store URL has a host in Go's notation; write host:port without tcp( ), or name a socket with the \
+         parameter socket"
     } else if text.starts_with('$') || text.contains(['{', '<']) {
         "a host in the store URL looks like a variable that was not expanded; give the variable's value"
     } else if text.contains('=') {

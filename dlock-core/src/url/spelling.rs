@@ -1,7 +1,7 @@
 //! Finds spellings that look like one store, but select other locks.
 //!
-//! Clients in use may hold locks under such a spelling, so dlock never corrects it. It refuses the spelling or warns about it. A
-//! percent-escape says that a character is meant, and selects the same locks as the plain character.
+//! Clients in use may hold locks under such a spelling, so dlock never corrects it. It refuses the spelling or warns
+//! about it. A percent-escape says that a character is meant, and selects the same locks as the plain character.
 
 use super::CLIENT_PARAMETERS;
 use super::display::Doubt;
@@ -46,8 +46,8 @@ impl PartialEq for Spelling {
 impl Eq for Spelling {}
 
 impl StoreUrl {
-    /// Reasons why clients with this URL may not exclude the clients that the user expects. Each is one sentence that ends with what
-    /// to do. [`Registry`](crate::Registry) does not log them; `dlock` prints them.
+    /// Reasons why clients with this URL may not exclude the clients that the user expects. Each is one sentence that
+    /// ends with what to do. [`Registry`](crate::Registry) does not log them; `dlock` prints them.
     pub fn warnings(&self) -> Vec<String> {
         if let Some(stores) = self.stores.as_deref() {
             let mut warnings: Vec<_> = stores.iter().flat_map(Self::warnings).collect();
@@ -60,7 +60,8 @@ impl StoreUrl {
         }
         if self.is_file() && self.is_path_free() && !self.path.is_empty() && !self.path.starts_with('/') {
             warnings.push(
-                "the path of the lock file is relative, so a client in another folder gets other locks; write an absolute path"
+                "the path of the lock file is relative, so a client in another folder gets other locks; write an \
+                 absolute path"
                     .to_owned(),
             );
         }
@@ -68,16 +69,19 @@ impl StoreUrl {
         for (part, name) in [("path", path), ("prefix", self.param("prefix"))] {
             if let Some(slip) = name.and_then(|name| slip(name, self.is_file() && part == "path")) {
                 warnings.push(format!(
-                    "the {part} in the store URL has {slip}, so clients without it get other locks; correct it in all clients at once"
+                    "the {part} in the store URL has {slip}, so clients without it get other locks; correct it in all \
+                     clients at once"
                 ));
             }
         }
         warnings
     }
 
-    /// A warning for each parameter behind a second `?`. The parser logs them, so [`warnings`](Self::warnings) leaves them out.
+    /// A warning for each parameter behind a second `?`. The parser logs them, so [`warnings`](Self::warnings) leaves
+    /// them out.
     ///
-    /// In `?label=a?prefix=b`, the prefix is a part of the label. Obeying it would separate new programs from released ones.
+    /// In `?label=a?prefix=b`, the prefix is a part of the label. Obeying it would separate new programs from released
+    /// ones.
     #[doc(hidden)]
     pub fn swallowed_parameters(&self) -> Vec<String> {
         if let Some(stores) = self.stores.as_deref() {
@@ -88,25 +92,28 @@ impl StoreUrl {
             for (name, _) in value.split('?').skip(1).filter_map(|rest| rest.split_once('=')) {
                 if name == "prefix" {
                     warnings.push(
-                        "the store URL sets no prefix, because ?prefix= is a part of the value before it; &prefix= would set one, but that \
-                         changes the names of the locks, so stop all clients before you mend the URL"
+                        "the store URL sets no prefix, because ?prefix= is a part of the value before it; &prefix= \
+                         would set one, but that changes the names of the locks, so stop all clients before you mend \
+                         the URL"
                             .to_owned(),
                     );
                 } else if outer == "prefix" {
                     warnings.push(
-                        "the parameter behind the second ? of the store URL has no effect, because it is a part of the prefix; & would \
-                         set it, but that changes the names of the locks, so stop all clients before you mend the URL"
+                        "the parameter behind the second ? of the store URL has no effect, because it is a part of \
+                         the prefix; & would set it, but that changes the names of the locks, so stop all clients \
+                         before you mend the URL"
                             .to_owned(),
                     );
                 } else if CLIENT_PARAMETERS.contains(&name) {
                     warnings.push(format!(
-                        "the store URL does not set {name}, because ?{name}= is a part of the value before it; write &{name}="
+                        "the store URL does not set {name}, because ?{name}= is a part of the value before it; write \
+                         &{name}="
                     ));
                 } else if ["label", "endpoint"].contains(&outer) {
                     // An unknown name may be a piece of a secret.
                     warnings.push(format!(
-                        "the parameter behind the second ? of the store URL has no effect, because it is a part of {outer}; write & \
-                         instead, and stop all clients first if that parameter selects the locks"
+                        "the parameter behind the second ? of the store URL has no effect, because it is a part of \
+                         {outer}; write & instead, and stop all clients first if that parameter selects the locks"
                     ));
                 }
             }
@@ -136,8 +143,8 @@ impl StoreUrl {
 
     pub(super) fn ends_with_blank(&self) -> Error {
         Error::invalid_config(format!(
-            "the store URL ends with white space, which would select other locks; write {self} without it, or write a space that \
-             belongs to the name as %20"
+            "the store URL ends with white space, which would select other locks; write {self} without it, or write a \
+             space that belongs to the name as %20"
         ))
     }
 
@@ -148,8 +155,8 @@ impl StoreUrl {
             && (rest.contains(':') || (first.len() > 1 && rest.ends_with(first)))
         {
             return Err(Error::invalid_config(
-                "the store URL has hosts in its path, which would select other locks; write the path only once, after the last host, or \
-                 write a comma that belongs to the name as %2C",
+                "the store URL has hosts in its path, which would select other locks; write the path only once, after \
+                 the last host, or write a comma that belongs to the name as %2C",
             ));
         }
         if self.has(Property::KeepsDoubledSlash) && path.contains("//") {
@@ -157,8 +164,8 @@ impl StoreUrl {
             clean.spelling.path =
                 path.split('/').filter(|part| !part.is_empty()).flat_map(|part| ["/", part]).collect();
             return Err(Error::invalid_config(format!(
-                "the path of the store URL has a doubled slash, which would select other locks; write {clean}, or write a second slash \
-                 that belongs to the name as %2F"
+                "the path of the store URL has a doubled slash, which would select other locks; write {clean}, or \
+                 write a second slash that belongs to the name as %2F"
             )));
         }
         Ok(())

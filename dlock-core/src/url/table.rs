@@ -1,6 +1,7 @@
 //! [`StoreTable`]: what a store says about its URLs.
 
-/// Describes a store's URLs. Messages, hints and `dlock --help` come from this table: see [`Driver::from_table`](crate::Driver::from_table).
+/// Describes a store's URLs. Messages, hints and `dlock --help` come from this table: see
+/// [`Driver::from_table`](crate::Driver::from_table).
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct StoreTable {
@@ -30,7 +31,8 @@ pub enum PathKind {
     Folder,
     /// Something that must exist, such as a database.
     Existing,
-    /// Like `Existing`, but a small number under the schemes that have [ports](StoreTable::ports). Messages hide a longer path there.
+    /// Like `Existing`, but a small number under the schemes that have [ports](StoreTable::ports). Messages hide a
+    /// longer path there.
     Number,
 }
 
@@ -40,7 +42,8 @@ pub enum PathKind {
 pub enum Property {
     /// Each request costs money.
     BillsRequests,
-    /// A user without a password is never a token, so `{:#}` shows it. Use that form only for a URL with which a client has connected.
+    /// A user without a password is never a token, so `{:#}` shows it. Use that form only for a URL with which a client
+    /// has connected.
     UserIsNoSecret,
     /// A URL's password is an access key, which the driver uses without [`with_login`](crate::Driver::with_login).
     PasswordIsKey,
@@ -94,7 +97,8 @@ impl StoreTable {
         Self { properties, ..self }
     }
 
-    /// Recognises other clients' notations. `advice` gets a text in lower case that no driver accepts, and says what to write instead.
+    /// Recognises other clients' notations. `advice` gets a text in lower case that no driver accepts, and says what to
+    /// write instead.
     pub const fn advice(self, advice: fn(&str) -> Option<&'static str>) -> Self {
         Self { advice, ..self }
     }

@@ -25,7 +25,8 @@ impl StoreUrl {
     pub(crate) fn parse_move(text: &str, tables: Tables<'_>) -> Result<Self> {
         let [old, new] = text.split('|').collect::<Vec<_>>()[..] else {
             return Err(Error::invalid_config(
-                "a move URL has two URLs with one | between them; write 'move:OLD|NEW' in quotes, and any other | as %7C",
+                "a move URL has two URLs with one | between them; write 'move:OLD|NEW' in quotes, and any other | as \
+                 %7C",
             ));
         };
         let parse = |text: &str, role| {
@@ -39,8 +40,8 @@ impl StoreUrl {
         Self::check_move(&old, &new)?;
         if new.token_offset()? <= old.token_offset()? {
             return Err(Error::invalid_config(
-                "the new half of the move URL needs a token_offset above the old store's tokens; run `dlock move OLD NEW`, and use the \
-                 URL that it prints",
+                "the new half of the move URL needs a token_offset above the old store's tokens; run `dlock move OLD \
+                 NEW`, and use the URL that it prints",
             ));
         }
         let mut url = Self { scheme: SCHEME.to_owned(), ..Self::default() };
@@ -59,7 +60,8 @@ impl StoreUrl {
         }
         if old.param("prefix").unwrap_or_default() != new.param("prefix").unwrap_or_default() {
             return Err(Error::invalid_config(
-                "the old and the new URL have different prefixes, so clients would not exclude each other; give both the same prefix",
+                "the old and the new URL have different prefixes, so clients would not exclude each other; give both \
+                 the same prefix",
             ));
         }
         Ok(())

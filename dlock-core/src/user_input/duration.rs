@@ -3,7 +3,8 @@
 use crate::{Error, Result};
 use std::time::Duration;
 
-/// Parses a duration such as `30s`, `250ms`, `1m 30s`, `1.5h` or `PT30S`. A number without a unit means seconds, as in `sleep`.
+/// Parses a duration such as `30s`, `250ms`, `1m 30s`, `1.5h` or `PT30S`. A number without a unit means seconds, as in
+/// `sleep`.
 ///
 /// ```
 /// use dlock_core::input::parse_duration;
@@ -13,8 +14,8 @@ use std::time::Duration;
 /// ```
 ///
 /// # Errors
-/// [`ErrorKind::InvalidConfig`](crate::ErrorKind::InvalidConfig) if the text is not a duration, or has the unit `M`, which could mean
-/// minutes or months. The message does not repeat the text.
+/// [`ErrorKind::InvalidConfig`](crate::ErrorKind::InvalidConfig) if the text is not a duration, or has the unit `M`,
+/// which could mean minutes or months. The message does not repeat the text.
 pub fn parse_duration(text: &str) -> Result<Duration> {
     let text = text.trim();
     // In ISO 8601, an `M` after `PT` means minutes.

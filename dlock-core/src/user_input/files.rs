@@ -31,21 +31,22 @@ pub(crate) fn is_file_name(text: &str) -> bool {
         && !text.split(|c: char| !c.is_alphanumeric()).any(is_random)
 }
 
-/// Names a file in a message, as in "the ca file /etc/ca.pem". The name is left out if it may be a secret that the user gave in its
-/// place.
+/// Names a file in a message, as in "the ca file /etc/ca.pem". The name is left out if it may be a secret that the user
+/// gave in its place.
 pub fn describe(what: &str, path: impl AsRef<Path>) -> String {
     let path = path.as_ref();
     let name = path.to_string_lossy();
     if is_file_name(&name) || path.exists() { format!("{what} {name}") } else { what.to_owned() }
 }
 
-/// Reads a text file in UTF-8 or UTF-16, with or without a byte order mark. Bytes that are not valid, for example in a Latin-1
-/// comment, become U+FFFD. `what` begins each error message, for example "the ca file".
+/// Reads a text file in UTF-8 or UTF-16, with or without a byte order mark. Bytes that are not valid, for example in a
+/// Latin-1 comment, become U+FFFD. `what` begins each error message, for example "the ca file".
 ///
 /// # Errors
-/// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the file can't be read, or is larger than [`MAX_FILE_SIZE`]. The message shows
-/// nothing of the file's content. [`Unavailable`](ErrorKind::Unavailable) if the file is a pipe that stays silent for 5 s. The call blocks
-/// for that time, unless the file is a [`Parameter::file`](crate::backend::Parameter::file), which a registry reads ahead.
+/// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the file can't be read, or is larger than [`MAX_FILE_SIZE`].
+/// The message shows nothing of the file's content. [`Unavailable`](ErrorKind::Unavailable) if the file is a pipe that
+/// stays silent for 5 s. The call blocks for that time, unless the file is a
+/// [`Parameter::file`](crate::backend::Parameter::file), which a registry reads ahead.
 pub fn read_file(what: &str, path: impl AsRef<Path>) -> Result<String> {
     let path = path.as_ref();
     let Some(pipe) = Pipe::open(path, read_bytes) else { return text_of(what, path, read_bytes(path)) };
@@ -60,7 +61,8 @@ pub fn read_file(what: &str, path: impl AsRef<Path>) -> Result<String> {
     text_of(what, path, read)
 }
 
-/// If the file is a pipe, waits for its content. [`read_file`] then returns that content at once, until the pipe is finished.
+/// If the file is a pipe, waits for its content. [`read_file`] then returns that content at once, until the pipe is
+/// finished.
 pub(crate) async fn read_ahead(what: &str, path: &Path, answer_by: Moment) -> Result<Option<Pipe>> {
     let Some(pipe) = Pipe::open(path, read_bytes) else { return Ok(None) };
     while pipe.content().is_none() && Clock::system().now() < answer_by {

@@ -6,7 +6,8 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock};
 
-/// The unfinished reads by device and inode. A pipe gives its content only once, so a retry must continue the earlier read.
+/// The unfinished reads by device and inode. A pipe gives its content only once, so a retry must continue the earlier
+/// read.
 static READS: Mutex<BTreeMap<(u64, u64), Content>> = Mutex::new(BTreeMap::new());
 
 type Content = Arc<OnceLock<Result<Vec<u8>, io::ErrorKind>>>;

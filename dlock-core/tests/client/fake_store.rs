@@ -205,8 +205,8 @@ impl FakeStore {
         self.state.lock().unwrap().conflicts
     }
 
-    /// Runs a future, and advances the clock whenever no task can go on. Also returns the time that has passed. tokio's time must be
-    /// paused.
+    /// Runs a future, and advances the clock whenever no task can go on. Also returns the time that has passed. tokio's
+    /// time must be paused.
     pub(crate) async fn timed<T>(&self, future: impl Future<Output = T>) -> (T, Duration) {
         let clock = self.clock();
         let began = clock.now();

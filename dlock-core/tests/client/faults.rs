@@ -11,8 +11,8 @@ fn unavailable() -> Error {
     Error::new(ErrorKind::Unavailable, "the server has no memory left")
 }
 
-/// Creates a store that rejects all requests while `refuses` is `true`. The returned receiver contains the number of rejected
-/// requests.
+/// Creates a store that rejects all requests while `refuses` is `true`. The returned receiver contains the number of
+/// rejected requests.
 fn refusing(refuses: &watch::Sender<bool>) -> (Arc<Hooked>, watch::Receiver<usize>) {
     let refuses = refuses.subscribe();
     let count = watch::Sender::new(0);

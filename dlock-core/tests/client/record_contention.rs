@@ -38,7 +38,8 @@ async fn pass(clock: &Clock, millis: u32) {
     }
 }
 
-/// Starts four tasks that keep acquiring the lock, and keep it for `hold` each time. Returns their number of acquisitions.
+/// Starts four tasks that keep acquiring the lock, and keep it for `hold` each time. Returns their number of
+/// acquisitions.
 fn keep_busy(client: &Locks, clock: &Clock, hold: Duration) -> Arc<AtomicU32> {
     let acquisitions = Arc::new(AtomicU32::new(0));
     for _ in 0..4 {
@@ -99,7 +100,8 @@ async fn busy_clients_get_equal_shares_without_conflicts() {
 
 #[tokio::test(start_paused = true)]
 async fn busy_client_lets_another_client_join_the_queue() {
-    // The busy tasks use all tokens of a lease at once. Without a gap, their client would write the record all the time.
+    // The busy tasks use all tokens of a lease at once. Without a gap, their client would write the record all the
+    // time.
     for arrival_ms in (300..400).step_by(7) {
         let (clock, memory) = start();
         let store = remote(&memory, 10);

@@ -1,5 +1,5 @@
-//! Tests a lock record with long random sequences of events from three clients. The model checker in `testing/model-check` covers
-//! all short sequences.
+//! Tests a lock record with long random sequences of events from three clients. The model checker in
+//! `testing/model-check` covers all short sequences.
 
 use dlock_core::record::{AcquireKind, AcquireOutcome, Entry, ExpiryView, MAX_QUEUE, Record, StoreNow, StoreTime};
 use dlock_core::{HolderId, Mode, drift};
@@ -107,8 +107,8 @@ impl World {
             Event::Crash(client) => self.clients[client] = Client::new(self.clients[client].mode),
             Event::Purge => {
                 let has_request = self.clients.iter().any(|client| client.request.is_some());
-                // After a purge, the next token is the current time in microseconds. That token must be larger than the last one
-                // (rule F1).
+                // After a purge, the next token is the current time in microseconds. That token must be larger than the
+                // last one (rule F1).
                 let is_past = self.now.0 - uncertainty > self.record.last_token;
                 if !self.removes_idle && self.record.is_idle() && !has_request && is_past {
                     (self.version, self.record) = (None, Record::default());

@@ -249,7 +249,8 @@ async fn replicas_share_the_jobs_that_are_due_together() {
             jobs.push(locks.job(format!("job/{number}")).schedule(SECOND * 3).spawn(work).unwrap());
         }
     }
-    // If the machine stalls at a scheduled time, all timers are overdue, and one replica gets all jobs. So one fair time is enough.
+    // If the machine stalls at a scheduled time, all timers are overdue, and one replica gets all jobs. So one fair
+    // time is enough.
     let mut unfair = Vec::new();
     while unfair.len() < 10 {
         let mut shares = [0; 4];

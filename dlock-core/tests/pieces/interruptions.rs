@@ -17,7 +17,8 @@ enum Shutdown {
     Kill,
 }
 
-/// The work takes a minute. If it is told to stop, it quits. After the loss of its lock, it records nothing, like a dead process.
+/// The work takes a minute. If it is told to stop, it quits. After the loss of its lock, it records nothing, like a
+/// dead process.
 fn spawn_long(fleet: &Fleet, job: &Job, shutdown: Shutdown) -> SpawnedJob {
     let fleet = fleet.clone();
     let work = move |held: Held| {

@@ -74,7 +74,8 @@ fn clock_start() -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_001_000)
 }
 
-/// Half of the workers take two locks in the opposite order. Returns how often they finish in a minute, and how many deadlocks that takes.
+/// Half of the workers take two locks in the opposite order. Returns how often they finish in a minute, and how many
+/// deadlocks that takes.
 async fn transfers(workers: usize, clients: usize) -> (usize, usize) {
     let clock = Clock::manual();
     let memory = Memory::with_clock(clock.clone());

@@ -1,4 +1,5 @@
-//! What a service needs around its locks: fallible bodies, a leader in the background, a choice of locks, and faults for its tests.
+//! What a service needs around its locks: fallible bodies, a leader in the background, a choice of locks, and faults
+//! for its tests.
 
 use crate::support::{SECOND, builder, client, expect_empty, queued};
 use dlock_core::memory::Memory;

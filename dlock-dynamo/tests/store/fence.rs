@@ -42,8 +42,8 @@ async fn content(client: &Client) -> String {
     found.item.unwrap()["content"].as_s().unwrap().clone()
 }
 
-/// Two holders each append a letter to the item's text. The second holder reads the item before the first holder writes it. Returns the
-/// item's final text and the number of accepted writes.
+/// Two holders each append a letter to the item's text. The second holder reads the item before the first holder writes
+/// it. Returns the item's final text and the number of accepted writes.
 async fn add_twice(with_fenced_reads: bool) -> (String, usize) {
     let server = DynamoServer::start();
     let url = format!("{}&create=true", server.url());

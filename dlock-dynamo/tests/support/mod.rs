@@ -37,7 +37,8 @@ pub(crate) fn is_in_use(item: &Item) -> bool {
     record.contains("\"holders\"") || record.contains("\"queue\"")
 }
 
-/// Waits until the items can be safely removed. Tokens are timestamps, so the server's clock must first pass the latest token (rule F1).
+/// Waits until the items can be safely removed. Tokens are timestamps, so the server's clock must first pass the latest
+/// token (rule F1).
 pub(crate) async fn outlive(items: &[Item]) {
     let last = items.iter().filter_map(|item| item.get("token")?.as_n().ok()?.parse::<u64>().ok()).max();
     let past = SystemTime::UNIX_EPOCH + Duration::from_micros(last.unwrap_or_default());

@@ -15,8 +15,8 @@ use std::sync::atomic::Ordering;
 const FIRST_REVISION: i64 = 1;
 
 impl EtcdStore {
-    /// Adds an entry to the end of the queue, and reads the queue. If `created_before` is set to a revision, the entry is added only if
-    /// all blocking entries are older than that revision.
+    /// Adds an entry to the end of the queue, and reads the queue. If `created_before` is set to a revision, the entry
+    /// is added only if all blocking entries are older than that revision.
     ///
     /// Returns the queue, along with the entry if it exists. Returns `None` if the caller must try again.
     pub(super) async fn put(
@@ -118,7 +118,8 @@ impl EtcdStore {
         self.delete_and(entry, None).await.map_err(from_etcd)
     }
 
-    /// Deletes an entry of any session, and carries out `also` in the same transaction. Returns whether the entry existed.
+    /// Deletes an entry of any session, and carries out `also` in the same transaction. Returns whether the entry
+    /// existed.
     pub(super) async fn delete_and(&self, entry: &QueueEntry, also: Option<TxnOp>) -> Result<bool, EtcdError> {
         let mut change = deletion(entry);
         change.then.extend(also);

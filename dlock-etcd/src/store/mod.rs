@@ -45,22 +45,22 @@ pub type EtcdBackend = SessionBackend<EtcdStore>;
 /// | user and password | `etcd://app:secret@host`, or `user=` and `password_file=` | etcd 3.4 and 3.6, with simple and JWT tokens |
 /// | client certificate | `etcds://host?cert=FILE&key=FILE` | etcd 3.4 |
 ///
-/// After a failed request, the client reads the files of the password and the certificates again. It reads no `ETCDCTL_` variables, and
-/// uses no HTTP proxy.
+/// After a failed request, the client reads the files of the password and the certificates again. It reads no
+/// `ETCDCTL_` variables, and uses no HTTP proxy.
 ///
-/// TLS uses ring, unless the program has installed another crypto provider. With the feature `etcd-no-provider` of `dlocks`, dlock adds
-/// none: it installs the one that the program links, because the driver needs that.
+/// TLS uses ring, unless the program has installed another crypto provider. With the feature `etcd-no-provider` of
+/// `dlocks`, dlock adds none: it installs the one that the program links, because the driver needs that.
 ///
 /// `dlock ls` and `dlock show` need only the right to read.
 ///
 /// # Behind `etcd grpc-proxy`
 ///
-/// Use a TTL of at least 3 s, because the proxy delays each keep-alive by up to half a second. List either proxies or members in the URL,
-/// not both.
+/// Use a TTL of at least 3 s, because the proxy delays each keep-alive by up to half a second. List either proxies or
+/// members in the URL, not both.
 ///
-/// The proxy answers a keep-alive with the next reply that it gets for the session, even if that reply belongs to an earlier keep-alive. If
-/// replies are held up between the server and the proxy, a holder can overestimate its lease by that delay. Check fencing tokens at the
-/// resource, or connect to the members.
+/// The proxy answers a keep-alive with the next reply that it gets for the session, even if that reply belongs to an
+/// earlier keep-alive. If replies are held up between the server and the proxy, a holder can overestimate its lease by
+/// that delay. Check fencing tokens at the resource, or connect to the members.
 pub fn driver() -> Driver {
     Driver::from_table(&TABLE, |url| {
         Box::pin(async move { Ok(Arc::new(EtcdBackend::connect(&url).await?) as Arc<dyn LockBackend>) })
@@ -71,15 +71,15 @@ pub fn driver() -> Driver {
 
 /// Stores lock queues and sessions in etcd.
 ///
-/// A session is what etcd calls a lease. Its shortest TTL is 1.5 election timeouts, rounded up. After a restart, each TTL starts over. If
-/// someone deletes a holder's key, the holder notices within about 250 ms.
+/// A session is what etcd calls a lease. Its shortest TTL is 1.5 election timeouts, rounded up. After a restart, each
+/// TTL starts over. If someone deletes a holder's key, the holder notices within about 250 ms.
 ///
 /// # Format
 ///
-/// Each lock has a folder, in whose name `/`, `%`, spaces, a leading dot and non-ASCII characters are percent-encoded. Each holder and
-/// waiter has one key there. Its `create_revision` determines the place in the queue and the token. Its value has a label and a time for
-/// display. The key of a finished job or a ticket has a session of its own, and its value then also has the token and the end of a job, in
-/// the field `moved`.
+/// Each lock has a folder, in whose name `/`, `%`, spaces, a leading dot and non-ASCII characters are percent-encoded.
+/// Each holder and waiter has one key there. Its `create_revision` determines the place in the queue and the token. Its
+/// value has a label and a time for display. The key of a finished job or a ticket has a session of its own, and its
+/// value then also has the token and the end of a job, in the field `moved`.
 ///
 /// ```text
 /// dlock/invoices%2F42/x-0f9d…    exclusive
@@ -88,7 +88,8 @@ pub fn driver() -> Driver {
 /// dlock/.withdrawn/694d…         one per session, rewritten to cancel a request
 /// ```
 ///
-/// The records of jobs and moves are notes, which stay: the note `a/b` is the key `dlock/a%2Fb%note/text`, without a lease.
+/// The records of jobs and moves are notes, which stay: the note `a/b` is the key `dlock/a%2Fb%note/text`, without a
+/// lease.
 pub struct EtcdStore {
     requests: Requests,
     batches: Batches,
@@ -133,8 +134,8 @@ impl EtcdStore {
         Ok(self.to_queue(revision, kvs))
     }
 
-    /// Creates the queue of a lock from the keys in its folder. Ignores subfolders. A subfolder holds a different lock, created by a
-    /// client with a longer URL prefix.
+    /// Creates the queue of a lock from the keys in its folder. Ignores subfolders. A subfolder holds a different lock,
+    /// created by a client with a longer URL prefix.
     fn to_queue(&self, revision: i64, mut kvs: Vec<KeyValue>) -> QueueWithLeases {
         let is_nested = |name: &str| self.names.read(name).is_some_and(|(_, name)| name.contains('/'));
         kvs.retain(|kv| !is_nested(&String::from_utf8_lossy(kv.key())));
@@ -159,7 +160,8 @@ impl EtcdStore {
         QueueEntry { name, id, mode, revision: None, metadata: None }
     }
 
-    /// Returns the holders and waiters of a lock. A holder's remaining time is omitted if the server does not report it by `answer_by`.
+    /// Returns the holders and waiters of a lock. A holder's remaining time is omitted if the server does not report it
+    /// by `answer_by`.
     async fn describe(&self, key: &LockKey, found: &QueueWithLeases, answer_by: Moment) -> LockInfo {
         let mut info = found.queue.info(key);
         let shown = info.holders.len().min(MOST_SESSIONS);
@@ -245,7 +247,8 @@ impl SessionStore for EtcdStore {
     }
 
     async fn keep_alive(&self, session: &EtcdSession) -> Result<()> {
-        // All of the session's locks depend on the keep-alives, so replace the connection early if the server stops replying.
+        // All of the session's locks depend on the keep-alives, so replace the connection early if the server stops
+        // replying.
         let max_silence = (session.ttl / 6).min(self.requests.op_timeout * 3 / 4);
         let Ok(mut slot) = session.stream.try_lock() else {
             // An earlier keep-alive still waits for its reply, so this one needs a stream of its own (rule V5).
@@ -255,8 +258,8 @@ impl SessionStore for EtcdStore {
             return session.check(self.requests.answer_within(max_silence, kept).await).map(drop);
         };
         *locked(&session.stream_used) = Clock::system().now();
-        // If this future is dropped, the stream must be dropped as well. Otherwise, a late reply would be mistaken for the reply
-        // to the next keep-alive (rule V5).
+        // If this future is dropped, the stream must be dropped as well. Otherwise, a late reply would be mistaken for
+        // the reply to the next keep-alive (rule V5).
         // A proxy answers on an old stream only after its own next keep-alive, which is up to a third of the TTL later.
         let member = self.requests.connection.member();
         let is_proxied = self.requests.connection.is_proxied.load(Ordering::Relaxed);
@@ -391,13 +394,14 @@ impl SessionStore for EtcdStore {
         let mut entries = found.queue.entries.iter().zip(&found.leases);
         let Some((entry, &lease)) = entries.find(|(entry, _)| entry.id == *holder) else { return Ok(false) };
         if entry.metadata.is_some() && lease != 0 {
-            // Rewrite the marker key of the entry's session, so that a late request can't add the entry again (rule R3). With
-            // two transactions, a request could read the new mark in between.
+            // Rewrite the marker key of the entry's session, so that a late request can't add the entry again (rule
+            // R3). With two transactions, a request could read the new mark in between.
             match self.delete_and(entry, Some(self.put_mark(lease))).await {
                 Ok(existed) => return Ok(existed),
                 // If the session has ended or the database is full, the server also refuses the late request.
                 Err(error) if !is_lease_gone(&error) && !is_full(&error) => {
-                    // Ignore permanent errors, so that a user without permission to write the marker key can still break the lock.
+                    // Ignore permanent errors, so that a user without permission to write the marker key can still
+                    // break the lock.
                     let error = from_etcd(error);
                     if error.is_retryable() {
                         return Err(error);

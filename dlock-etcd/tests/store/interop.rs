@@ -92,8 +92,8 @@ async fn etcdctl_and_dlock_never_hold_the_lock_together() {
     take_turns(&locks, &file, 50, other).await;
 }
 
-/// A Go program that increments the number in a file while holding a `concurrency.Mutex`. The arguments are the server, the lock,
-/// the file and the number of increments.
+/// A Go program that increments the number in a file while holding a `concurrency.Mutex`. The arguments are the server,
+/// the lock, the file and the number of increments.
 const GO: &str = r#"package main
 
 import (

@@ -50,8 +50,8 @@ impl Database {
         documents.filter(|document| document["name"].as_str().unwrap().starts_with(&start)).collect()
     }
 
-    /// Deletes the documents. Tokens are timestamps, so this first waits until the server's clock has passed the latest token. Otherwise,
-    /// the next token could be smaller (rule F1).
+    /// Deletes the documents. Tokens are timestamps, so this first waits until the server's clock has passed the latest
+    /// token. Otherwise, the next token could be smaller (rule F1).
     pub(crate) async fn remove(&self, documents: &[Value]) {
         let token = |document| serde_json::from_str::<Value>(record(document)).ok()?["last_token"].as_u64();
         let last = documents.iter().filter_map(token).max();

@@ -13,7 +13,8 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Makes certificates for the users `ann` and `bob`, a token for the service account `bot`, and a plugin that prints a file.
+/// Makes certificates for the users `ann` and `bob`, a token for the service account `bot`, and a plugin that prints a
+/// file.
 const MAKE: &str = concat!(
     "
     mkdir users && cd users

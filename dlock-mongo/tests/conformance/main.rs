@@ -1,4 +1,5 @@
-//! All tests of this crate, in one program: the conformance suite on each kind of deployment, and the tests that are special to MongoDB.
+//! All tests of this crate, in one program: the conformance suite on each kind of deployment, and the tests that are
+//! special to MongoDB.
 //!
 //! `DLOCK_MONGO_TEST_ONLY` selects one part: `own`, `replica-set`, `standalone` or `sharded`.
 #![allow(clippy::unwrap_used)]

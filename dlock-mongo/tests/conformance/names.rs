@@ -1,5 +1,5 @@
-//! `mongodb+srv://` and the clouds' logins. They would ask DNS and metadata services, so they run in a network with only a loopback
-//! device, and in a process whose `/etc/resolv.conf` names the test's own DNS server.
+//! `mongodb+srv://` and the clouds' logins. They would ask DNS and metadata services, so they run in a network with
+//! only a loopback device, and in a process whose `/etc/resolv.conf` names the test's own DNS server.
 
 use crate::common::{SECRET, connect, in_network, root, use_lock, with_users};
 use dlock_fixtures::MongoServer;

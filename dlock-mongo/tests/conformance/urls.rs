@@ -33,15 +33,16 @@ pub(crate) async fn wrong_url_is_refused_without_showing_the_password() {
     ] {
         assert_error(connect(&format!("mongodb://app:hunter2@127.0.0.1:1{rest}")).await, InvalidConfig, words);
     }
-    let url = "mongodb+srv://app:hunter2@db.example/shop?retryWrites=true&w=majority&authSource=admin&appName=Cluster0\
-               &authMechanismProperties=hunter2";
+    let url = "mongodb+srv://app:hunter2@db.example/shop?retryWrites=true&w=majority&authSource=admin&\
+               appName=Cluster0&authMechanismProperties=hunter2";
     assert_eq!(registry().parse(url).unwrap().to_string(), url.replace(SECRET, "***"));
 }
 
 /// Each of these parameters would break a lock, or the driver would refuse it.
-const OF_APPLICATION: &str = "w=0&journal=false&readPreference=secondary&readConcernLevel=local&retryWrites=true\
-    &socketTimeoutMS=1&serverSelectionTimeoutMS=1&maxPoolSize=1&compressors=zstd,snappy&uuidRepresentation=standard\
-    &readPreferenceTags=dc:ny,rack:1&ssl=false&appname=shop%20api&timeoutMS=1&useNewUrlParser=true&autoReconnect=true";
+const OF_APPLICATION: &str = "w=0&journal=false&readPreference=secondary&readConcernLevel=local&retryWrites=true&\
+                              socketTimeoutMS=1&serverSelectionTimeoutMS=1&maxPoolSize=1&compressors=zstd,snappy&\
+                              uuidRepresentation=standard&readPreferenceTags=dc:ny,rack:1&ssl=false&appname=shop%\
+                              20api&timeoutMS=1&useNewUrlParser=true&autoReconnect=true";
 
 pub(crate) async fn url_of_an_application_works_and_gets_safe_concerns() {
     let server = MongoServer::start();

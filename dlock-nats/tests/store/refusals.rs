@@ -200,8 +200,8 @@ const SUBSCRIBE: [&str; 2] = ["dlock.grants.dlock.*", "_INBOX.>"];
 /// Returns a server configuration that restricts the user `app` to the given subjects.
 fn permissions(publish: &[&str], subscribe: &[&str]) -> String {
     format!(
-        "authorization {{ users = [{{ user: root, password: root }}, \
-         {{ user: app, password: right, permissions: {{ publish: {publish:?}, subscribe: {subscribe:?} }} }}] }}"
+        "authorization {{ users = [{{ user: root, password: root }}, {{ user: app, password: right, permissions: {{ \
+         publish: {publish:?}, subscribe: {subscribe:?} }} }}] }}"
     )
 }
 
@@ -259,8 +259,8 @@ async fn revoked_permission_to_receive_replies_is_named() {
     assert!(error.to_string().contains("_INBOX.>"), "{error}");
 }
 
-/// All tasks share one thread with the NATS driver. As a result, the driver may receive many errors before any waiting task gets to
-/// run. Each task must still get the error for its own request.
+/// All tasks share one thread with the NATS driver. As a result, the driver may receive many errors before any waiting
+/// task gets to run. Each task must still get the error for its own request.
 #[tokio::test]
 async fn each_denied_request_gets_its_own_error() {
     let server = guarded(&PUBLISH[1..], &SUBSCRIBE).await;

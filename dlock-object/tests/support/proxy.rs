@@ -12,7 +12,8 @@ pub(crate) enum Action {
     PassAndRefuse(u16, &'static str),
     /// Forwards the request without this header, like a server that ignores the header.
     Ignore(&'static str),
-    /// Redirects each write to a login page, and answers each read with that page, like the gateway of a public Wi-Fi network.
+    /// Redirects each write to a login page, and answers each read with that page, like the gateway of a public Wi-Fi
+    /// network.
     Login,
 }
 

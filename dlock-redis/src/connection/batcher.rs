@@ -1,7 +1,8 @@
 //! Combines concurrent calls into one request.
 //!
-//! If no call is in flight on a connection, a new call is sent at once. Otherwise, the calls of all tasks that are ready to run are
-//! sent together. A lease's renewal always waits a moment for others. The failure of a call reaches only its own task.
+//! If no call is in flight on a connection, a new call is sent at once. Otherwise, the calls of all tasks that are
+//! ready to run are sent together. A lease's renewal always waits a moment for others. The failure of a call reaches
+//! only its own task.
 
 use super::link::Link;
 use super::outbox::Waiting;
@@ -22,10 +23,12 @@ use tokio::sync::oneshot;
 const MOST_CALLS: usize = 100;
 /// Fewer calls are not worth a request of their own.
 const FEWEST_IN_A_HALF: usize = 8;
-/// `WAIT` may take this share of `op_timeout`. A call may wait for an earlier `WAIT`, for its own, and for one more before its undo.
+/// `WAIT` may take this share of `op_timeout`. A call may wait for an earlier `WAIT`, for its own, and for one more
+/// before its undo.
 const WAIT_SHARE: u32 = 5;
 
-/// How long a renewal waits for others. The timer thread starts them one by one, so they are seldom ready to run at the same time.
+/// How long a renewal waits for others. The timer thread starts them one by one, so they are seldom ready to run at the
+/// same time.
 const GATHER_RENEWALS: Duration = Duration::from_millis(1);
 
 /// What a request waits for before it takes the waiting calls.
@@ -63,7 +66,8 @@ pub(crate) async fn send(link: &Arc<Link>, call: &Arc<Call>, form: Form, answer_
         waiting.push(Waiting { call: call.clone(), form, answer_by, reply });
         (waiting.len(), is_behind_renewal)
     };
-    // If all calls went in one request, the client and the server would wait for each other in turn. With two halves, both work.
+    // If all calls went in one request, the client and the server would wait for each other in turn. With two halves,
+    // both work.
     let is_half = count >= FEWEST_IN_A_HALF && count == others.div_ceil(2) && context.wait_replicas == 0;
     let gather = if call.renews_lease() {
         (count == 1).then_some(Gather::Renewals)

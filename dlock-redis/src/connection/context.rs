@@ -14,7 +14,8 @@ use tokio::runtime::Handle;
 pub(crate) struct Context {
     pub(crate) dialer: Dialer,
     pub(crate) clock: Clock,
-    /// The client's runtime, on which the connections run. A caller's runtime may stop while other callers still need them.
+    /// The client's runtime, on which the connections run. A caller's runtime may stop while other callers still need
+    /// them.
     pub(crate) runtime: Handle,
     pub(crate) op_timeout: Duration,
     /// How many replicas must have a grant or a renewal before it counts.

@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// A gateway may have dropped a connection that was silent for this long. The client then checks the connection before it sends a call.
-/// Repeating the call on a new connection would not be safe, because the first request could still arrive after the release (rule R3).
+/// A gateway may have dropped a connection that was silent for this long. The client then checks the connection before
+/// it sends a call. Repeating the call on a new connection would not be safe, because the first request could still
+/// arrive after the release (rule R3).
 pub(crate) const IDLE: Duration = Duration::from_secs(1);
 /// The silence after which the client checks in the background. The reply has the rest of [`IDLE`] to arrive.
 const PAUSE: Duration = Duration::from_millis(800);
@@ -36,7 +37,8 @@ impl Heartbeat {
         now.since(Moment::from_nanos(self.heard_at.load(Ordering::Relaxed)))
     }
 
-    /// Resolves when the server replies or the connection breaks. Returns whether the connection works and the server has kept its role.
+    /// Resolves when the server replies or the connection breaks. Returns whether the connection works and the server
+    /// has kept its role.
     pub(crate) async fn check(&self, clock: &Clock, connection: MultiplexedConnection, known: &Hello) -> bool {
         let works = match Hello::ask(connection).await {
             Ok(server) => server == *known,

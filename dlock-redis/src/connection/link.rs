@@ -28,8 +28,8 @@ impl From<Error> for Unfit {
     }
 }
 
-/// One connection to a server, subscribed to the client's channel. In a cluster, every node delivers every notification, so a waiter
-/// hears from the node that has its lock.
+/// One connection to a server, subscribed to the client's channel. In a cluster, every node delivers every
+/// notification, so a waiter hears from the node that has its lock.
 pub(crate) struct Link {
     pub(crate) context: Arc<Context>,
     /// Distinguishes the connections of one node.

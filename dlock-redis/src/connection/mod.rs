@@ -129,7 +129,8 @@ impl Connection {
         let call = Arc::new(call);
         match (self.servers.route(&call, answer_by).await, &call.operation) {
             (Ok(reply), _) => Ok(reply),
-            // A failover could lose this grant, so nobody may use it. Undo it, or it would block other clients (rule D5).
+            // A failover could lose this grant, so nobody may use it. Undo it, or it would block other clients (rule
+            // D5).
             (Err(Failure::Sent(error)), Operation::Acquire { request, .. }) if is_unreplicated(&error) => {
                 let operation = Operation::Remove { ignore_for: request.ttl().get() };
                 let undo = Arc::new(Call { key: call.key.clone(), id: call.id.clone(), operation });
@@ -141,7 +142,8 @@ impl Connection {
         }
     }
 
-    /// Removes a holder or a waiter of this client, and returns whether it existed. The client repeats this after a failover.
+    /// Removes a holder or a waiter of this client, and returns whether it existed. The client repeats this after a
+    /// failover.
     pub(crate) async fn release(&self, released: Released, ignore_for: Duration, answer_by: Moment) -> Result<bool> {
         let failovers = self.context.releases.failovers();
         let call =

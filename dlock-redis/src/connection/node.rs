@@ -17,8 +17,8 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// The minimum age at which a connection is replaced when the server refuses writes. This limits the client to four reconnects
-/// per second.
+/// The minimum age at which a connection is replaced when the server refuses writes. This limits the client to four
+/// reconnects per second.
 const REPLACE_REFUSED_AFTER: Duration = Duration::from_millis(250);
 /// The least time that a doubtful connection gets to answer before the client opens a new one.
 const HEAD_START: Duration = Duration::from_millis(20);
@@ -35,8 +35,8 @@ pub(crate) enum Target {
     Primary(Watch),
 }
 
-/// A node replaces its connection if it breaks, or if the server stops replying or refuses writes. After a failover, a new connection
-/// may reach the new primary.
+/// A node replaces its connection if it breaks, or if the server stops replying or refuses writes. After a failover, a
+/// new connection may reach the new primary.
 pub(crate) struct Node {
     context: Arc<Context>,
     target: Target,
@@ -76,8 +76,8 @@ impl Node {
         self.sentinels().is_some_and(|sentinels| !sentinels.is_primary(&link.address))
     }
 
-    /// Returns the reply to a call. If the server refuses the call because it is no longer the primary, the node repeats the call on a
-    /// new connection.
+    /// Returns the reply to a call. If the server refuses the call because it is no longer the primary, the node
+    /// repeats the call on a new connection.
     pub(crate) async fn call(self: &Arc<Self>, call: &Arc<Call>, answer_by: Moment) -> Result<Value, Failure> {
         loop {
             match self.send(call, Form::Usual, answer_by).await {
@@ -102,8 +102,8 @@ impl Node {
         Ok(self.send_on(link, call, form, answer_by).await)
     }
 
-    /// A renewal does not pay for a check of the connection. If one is running, the server may only be slow, so a holder's renewal goes on the
-    /// doubtful connection too (rules K1 and D6).
+    /// A renewal does not pay for a check of the connection. If one is running, the server may only be slow, so a
+    /// holder's renewal goes on the doubtful connection too (rules K1 and D6).
     async fn renew(self: &Arc<Self>, call: &Arc<Call>, form: Form, answer_by: Moment) -> Result<Answer> {
         let doubtful = locked(&self.state).doubtful.clone();
         let on_checked = async {
@@ -216,8 +216,8 @@ impl Node {
         Ok(Arc::new(link))
     }
 
-    /// After `connect` has succeeded, the settings are known to be right. A replica at the address or an outdated password file is then
-    /// a passing state, and callers should retry.
+    /// After `connect` has succeeded, the settings are known to be right. A replica at the address or an outdated
+    /// password file is then a passing state, and callers should retry.
     fn as_outage(&self, error: Error) -> Error {
         let may_pass = match error.kind() {
             ErrorKind::InvalidConfig => true,
@@ -250,8 +250,8 @@ impl Node {
         }
     }
 
-    /// After a request has timed out, checks whether the server still replies on the connection. Does nothing if the client has
-    /// reconnected since the request was sent.
+    /// After a request has timed out, checks whether the server still replies on the connection. Does nothing if the
+    /// client has reconnected since the request was sent.
     pub(crate) fn report_overdue(self: &Arc<Self>, sent: Moment) {
         let mut state = locked(&self.state);
         if state.link.as_ref().is_some_and(|link| link.opened_at <= sent) {
@@ -273,8 +273,8 @@ impl Node {
         is_old
     }
 
-    /// Drops a connection that is broken or leads to a former primary, so that the next call opens a new one. Also wakes all waiters,
-    /// which then repeat their requests on the new connection (rule E5).
+    /// Drops a connection that is broken or leads to a former primary, so that the next call opens a new one. Also
+    /// wakes all waiters, which then repeat their requests on the new connection (rule E5).
     pub(crate) fn drop_link(&self, number: u64) {
         let dropped = locked(&self.state).link.take_if(|current| current.number == number);
         if dropped.is_some() {

@@ -11,7 +11,8 @@ use tokio::sync::oneshot;
 pub(crate) struct Outbox {
     pub(crate) waiting: Mutex<Vec<Waiting>>,
     pub(crate) in_flight: AtomicUsize,
-    /// Locked while a `WAIT` is in flight. A `WAIT` blocks everything behind it, so several of them would add up their time limits.
+    /// Locked while a `WAIT` is in flight. A `WAIT` blocks everything behind it, so several of them would add up their
+    /// time limits.
     pub(crate) wait_in_flight: tokio::sync::Mutex<()>,
 }
 

@@ -49,7 +49,8 @@ mod present {
         ) -> RedisResult<Socket> {
             let is_address = |host: &str| host.parse::<IpAddr>().is_ok();
             let stream = match self.handshake(host, port, host, settings).await {
-                // Clusters and Sentinels name their servers by IP address, but the certificates often have only the name in the URL.
+                // Clusters and Sentinels name their servers by IP address, but the certificates often have only the
+                // name in the URL.
                 Err(error)
                     if error.kind() == io::ErrorKind::InvalidData
                         && is_address(host)
@@ -85,7 +86,8 @@ mod present {
         }
     }
 
-    /// For a program's own client, the `redis` crate uses the process's crypto provider, and panics if it can't tell which that is.
+    /// For a program's own client, the `redis` crate uses the process's crypto provider, and panics if it can't tell
+    /// which that is.
     pub(crate) fn choose_provider() -> Result<()> {
         let _ = (*crypto_provider()?).clone().install_default();
         Ok(())

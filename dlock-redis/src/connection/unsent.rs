@@ -1,4 +1,5 @@
-//! Publishes the notifications that the script could not. In some services, a script may publish only within the slot of its keys.
+//! Publishes the notifications that the script could not. In some services, a script may publish only within the slot
+//! of its keys.
 
 use super::link::Link;
 use redis::Value;

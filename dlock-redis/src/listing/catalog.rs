@@ -10,8 +10,8 @@ use std::time::{Duration, SystemTime};
 
 /// The search gets this share of the server's time. The rest of one percent is for reading what it has found.
 const SHARE: f64 = 0.006;
-/// The most time that the search saves up. It gets as much in advance for its first minute, so that the first listing is complete
-/// unless the database is large.
+/// The most time that the search saves up. It gets as much in advance for its first minute, so that the first listing
+/// is complete unless the database is large.
 const MOST_CREDIT: Duration = Duration::from_millis(450);
 const FIRST_MINUTE: Duration = Duration::from_secs(60);
 

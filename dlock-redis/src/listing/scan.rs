@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// A lock can move from a server that the scan has not reached to one that it has passed. So the scan of a cluster is repeated if slots
-/// have moved in the meantime, up to this many times.
+/// A lock can move from a server that the scan has not reached to one that it has passed. So the scan of a cluster is
+/// repeated if slots have moved in the meantime, up to this many times.
 const MOST_PASSES: u32 = 3;
 /// The server needs about a millisecond for a page of this many keys.
 const PAGE: usize = 1_000;
@@ -26,7 +26,8 @@ const OWN_LOCKS: &str = "dlock";
 /// What a key says about a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Kind {
-    /// The name has a lock's value, or a fence key. A lock of a non-dlock client has a fence key only while a dlock client waits for it.
+    /// The name has a lock's value, or a fence key. A lock of a non-dlock client has a fence key only while a dlock
+    /// client waits for it.
     Lock,
     /// The name may be a lock's. A found key has this kind if its slot is moving.
     Unread,
@@ -74,8 +75,8 @@ impl Scan {
         }
     }
 
-    /// Goes on after a pause, on the current connections. A server that has restarted orders its keys differently, so this scan may
-    /// miss some of them.
+    /// Goes on after a pause, on the current connections. A server that has restarted orders its keys differently, so
+    /// this scan may miss some of them.
     pub(crate) async fn resume(&mut self, connection: &Connection) -> Result<()> {
         let (primaries, _) = connection.primaries().await?;
         let current = |old: &Arc<Link>| primaries.iter().find(|new| new.address == old.address).cloned();
@@ -148,7 +149,8 @@ impl Scan {
         if keys.is_empty() {
             return Ok(Vec::new());
         }
-        // The requests of holders share this connection, and must keep their locks from eviction. So the setting ends with the pipeline.
+        // The requests of holders share this connection, and must keep their locks from eviction. So the setting ends
+        // with the pipeline.
         let mut reads = Vec::from_iter(has_no_touch.then(|| no_touch("ON")));
         // The first 96 bytes contain a holder's id and two tokens.
         reads.extend(keys.iter().map(|(key, _)| redis::cmd("GETRANGE").arg(key).arg(&["0", "95"]).take()));
@@ -177,7 +179,8 @@ impl Scan {
             matches!(reply, Value::Int(left) if *left == -1 || u64::try_from(*left).is_ok_and(is_too_long))
         })
         .await?;
-        // Redis 6 and 7 embed only values of up to 44 bytes, and a lock's value has at least 67. Later servers may embed longer ones.
+        // Redis 6 and 7 embed only values of up to 44 bytes, and a lock's value has at least 67. Later servers may
+        // embed longer ones.
         if ["Redis 6.", "Redis 7.0."].iter().any(|product| link.server.product.starts_with(product)) {
             self.sort_out(
                 link,
@@ -213,7 +216,8 @@ impl Scan {
         Ok(())
     }
 
-    /// Sends commands in one pipeline, and adds their time to the cost. Without the right to `TIME`, the whole round trip counts.
+    /// Sends commands in one pipeline, and adds their time to the cost. Without the right to `TIME`, the whole round
+    /// trip counts.
     async fn ask(&mut self, link: &Link, commands: Vec<Cmd>) -> Result<Vec<Value>> {
         if commands.is_empty() {
             return Ok(Vec::new());
@@ -238,8 +242,9 @@ impl Scan {
 
 fn advise_prefix(link: &Link) {
     if !link.context.has_advised_prefix.swap(true, Ordering::Relaxed) {
-        let advice = "without CLIENT NO-TOUCH (Redis 7.2), a listing delays the eviction of those that could be locks; \
-                      give the locks a prefix, as in ?prefix=locks, but note that clients without it then use other locks";
+        let advice = "without CLIENT NO-TOUCH (Redis 7.2), a listing delays the eviction of those that could be \
+                      locks; give the locks a prefix, as in ?prefix=locks, but note that clients without it then use \
+                      other locks";
         tracing::warn!(
             target: "dlock_redis::scan",
             error = advice,

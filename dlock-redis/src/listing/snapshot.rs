@@ -1,5 +1,5 @@
-//! Reads a lock with plain commands, for a client that only looks. `lock.lua` describes the keys, but a script needs the right to write
-//! them.
+//! Reads a lock with plain commands, for a client that only looks. `lock.lua` describes the keys, but a script needs
+//! the right to write them.
 
 use crate::error::{CORRUPT, NEWER, from_redis};
 use crate::protocol::call::Form;
@@ -30,7 +30,8 @@ struct Entry {
     label: String,
 }
 
-/// The server runs a pipeline of this size without a break, unless the network splits it. `TIME` comes last, and may be refused.
+/// The server runs a pipeline of this size without a break, unless the network splits it. `TIME` comes last, and may be
+/// refused.
 pub(crate) fn request(key: &LockKey, form: Form) -> Pipeline {
     let mut pipeline = redis::pipe();
     pipeline.cmd("GET").arg(key.as_str()).cmd("PTTL").arg(key.as_str());

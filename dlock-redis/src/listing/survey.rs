@@ -11,8 +11,9 @@ const PAUSE_PER_NAME: Duration = Duration::from_millis(8);
 
 /// Lets a monitor list the locks and jobs again and again, within 1% of the server's time. `dlock exporter` uses it.
 ///
-/// Redis can find locks only by scanning all keys. With this driver, each listing of locks continues one scan for as long as its share
-/// allows, and then reads the current state of all locks that it knows. **So among many other keys, a listing may lack new locks.**
+/// Redis can find locks only by scanning all keys. With this driver, each listing of locks continues one scan for as
+/// long as its share allows, and then reads the current state of all locks that it knows. **So among many other keys, a
+/// listing may lack new locks.**
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Survey {
@@ -31,7 +32,8 @@ impl Survey {
         })
     }
 
-    /// The last listing has shown every lock that has been held since this time. `None` until the first scan is complete.
+    /// The last listing has shown every lock that has been held since this time. `None` until the first scan is
+    /// complete.
     pub fn complete_as_of(&self) -> Option<SystemTime> {
         self.progress().iter().map(|progress| progress.searched_at).fold(Some(SystemTime::now()), Ord::min)
     }

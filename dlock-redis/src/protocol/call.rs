@@ -26,12 +26,13 @@ pub(crate) enum Operation {
         ttl: Duration,
         by: Renewer,
     },
-    /// Removes a holder or a waiter. Until `ignore_for` has passed, the server refuses late acquire requests with the same id.
+    /// Removes a holder or a waiter. Until `ignore_for` has passed, the server refuses late acquire requests with the
+    /// same id.
     Remove {
         ignore_for: Duration,
     },
-    /// Gives an exclusive lock from one holder to the call's id. Until `ignore_for` has passed, the server refuses late acquire requests
-    /// of that holder.
+    /// Gives an exclusive lock from one holder to the call's id. Until `ignore_for` has passed, the server refuses late
+    /// acquire requests of that holder.
     Transfer {
         request: Request,
         from: HolderId,
@@ -92,8 +93,8 @@ impl Call {
         Self { key: key.clone(), id: HolderId::from_store(""), operation }
     }
 
-    /// Whether a reply may count only if the replicas have it (rule D5). A caller reads a note to learn whether its write has succeeded,
-    /// so that read must wait too.
+    /// Whether a reply may count only if the replicas have it (rule D5). A caller reads a note to learn whether its
+    /// write has succeeded, so that read must wait too.
     pub(crate) fn may_need_replicas(&self) -> bool {
         !matches!(self.operation, Operation::Remove { .. } | Operation::Inspect)
     }
@@ -119,8 +120,8 @@ impl Call {
         keys::slot(&self.own_key())
     }
 
-    /// If `false`, the call needs a request of its own, which declares only the lock's own key. A cluster refuses to declare keys of
-    /// several slots, but with one shard it lets the script use them.
+    /// If `false`, the call needs a request of its own, which declares only the lock's own key. A cluster refuses to
+    /// declare keys of several slots, but with one shard it lets the script use them.
     pub(crate) fn declares_all_keys(&self, is_cluster: bool, form: Form) -> bool {
         let has_one_slot = || !is_cluster || keys::has_one_slot(self.key.as_str());
         !self.is_for_note() && (form == Form::Sharded || form == Form::Usual && has_one_slot())

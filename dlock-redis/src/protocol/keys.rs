@@ -6,8 +6,8 @@ use std::sync::LazyLock;
 
 /// The keys that a lock has next to its own key, in the order in which `lock.lua` expects them.
 pub(crate) const HELPERS: [&str; 4] = ["fence", "queue", "waiters", "withdrawn"];
-/// A key that never exists. A cluster runs no request with a missing key while the slot moves. Without this key, the script could
-/// begin in a moving slot, delete a key, and fail halfway.
+/// A key that never exists. A cluster runs no request with a missing key while the slot moves. Without this key, the
+/// script could begin in a moving slot, delete a key, and fail halfway.
 pub(crate) const ABSENT: &str = "absent";
 /// Follows the name of a note. The name of a lock has no tab.
 pub(crate) const NOTE: &str = "\tnote";
@@ -16,8 +16,9 @@ const SLOTS: u16 = 16_384;
 
 static CRC: crc::Crc<u16> = crc::Crc::<u16>::new(&crc::CRC_16_XMODEM);
 
-/// Adds the names of helper keys to a command. The braces keep all keys of a lock in one slot. A name that contains a closing brace
-/// may already have its own hash tag. If it has none, a cluster with several shards needs an invented one.
+/// Adds the names of helper keys to a command. The braces keep all keys of a lock in one slot. A name that contains a
+/// closing brace may already have its own hash tag. If it has none, a cluster with several shards needs an invented
+/// one.
 pub(crate) fn write_helpers(command: &mut Cmd, lock: &str, helpers: &[&str], is_sharded: bool) {
     let tag = if is_sharded && !has_one_slot(lock) { invent_tag(lock) } else { String::new() };
     let has_brace = lock.contains('}');
@@ -29,11 +30,11 @@ pub(crate) fn write_helpers(command: &mut Cmd, lock: &str, helpers: &[&str], is_
     }
 }
 
-/// Returns a hash tag, with its braces, whose slot is the slot of `lock`. The tag begins as the lock's name does, so that a permission for
-/// a prefix covers it. It ends with a tab and four characters from `@` to `O`.
+/// Returns a hash tag, with its braces, whose slot is the slot of `lock`. The tag begins as the lock's name does, so
+/// that a permission for a prefix covers it. It ends with a tab and four characters from `@` to `O`.
 fn invent_tag(lock: &str) -> String {
-    /// The checksum is linear, so adding bits to the last four bytes changes the slot by the slot of these bits. This table has the
-    /// smallest such bits for each change.
+    /// The checksum is linear, so adding bits to the last four bytes changes the slot by the slot of these bits. This
+    /// table has the smallest such bits for each change.
     static BITS: LazyLock<Vec<[u8; 4]>> = LazyLock::new(|| {
         let mut table = vec![[0; 4]; SLOTS.into()];
         for [high, low] in (0..=u16::MAX).rev().map(u16::to_be_bytes) {

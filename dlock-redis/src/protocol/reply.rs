@@ -14,8 +14,8 @@ pub(crate) enum Answer {
     },
     /// The lock is held, and the request was not added to the queue.
     Held(LockInfo),
-    /// The request has been queued. The waiter must ask again after the duration, for example because a queue entry in front of it
-    /// expires.
+    /// The request has been queued. The waiter must ask again after the duration, for example because a queue entry in
+    /// front of it expires.
     Waiting(LockInfo, Option<Duration>),
     /// This id is no longer a holder or a waiter, because it was removed.
     Gone,

@@ -22,7 +22,8 @@ pub(crate) enum ServerMode {
 
 impl Hello {
     pub(crate) async fn ask(mut connection: MultiplexedConnection) -> RedisResult<Self> {
-        // The `redis` crate discards the reply to its own `HELLO`. The lower case tells the two requests apart in a trace.
+        // The `redis` crate discards the reply to its own `HELLO`. The lower case tells the two requests apart in a
+        // trace.
         let fields: HashMap<String, Value> = redis::cmd("hello").arg(3).query_async(&mut connection).await?;
         let text =
             |name| fields.get(name).and_then(|value| String::from_redis_value_ref(value).ok()).unwrap_or_default();
@@ -52,13 +53,16 @@ impl Info {
         self.0.get(field)
     }
 
-    /// Says why the server may evict locks, or returns `None` if it evicts nothing. All keys of a lock have a TTL, so the `volatile-`
-    /// policies remove them too.
+    /// Says why the server may evict locks, or returns `None` if it evicts nothing. All keys of a lock have a TTL, so
+    /// the `volatile-` policies remove them too.
     pub(crate) fn eviction_risk(&self) -> Option<String> {
         let policy = self.get::<String>("maxmemory_policy").filter(|policy| policy != "noeviction")?;
         let has_limit = self.get::<u64>("maxmemory") != Some(0);
         has_limit.then(|| {
-            format!("maxmemory-policy is {policy}, so a full server removes held locks and grants them again; set it to noeviction")
+            format!(
+                "maxmemory-policy is {policy}, so a full server removes held locks and grants them again; set it to \
+                 noeviction"
+            )
         })
     }
 }

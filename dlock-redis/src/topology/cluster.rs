@@ -1,7 +1,8 @@
 //! [`Cluster`]: sends each call to the server that has the lock's slot.
 //!
-//! The `redis` crate has a cluster client, but that client repeats a request whose reply was lost, which would break rules R3 and R4.
-//! It also can't keep a `WAIT` on the connection of the write. This client repeats only requests that a server has refused.
+//! The `redis` crate has a cluster client, but that client repeats a request whose reply was lost, which would break
+//! rules R3 and R4. It also can't keep a `WAIT` on the connection of the write. This client repeats only requests that
+//! a server has refused.
 
 use super::address::Address;
 use super::slot_map::SlotMap;
@@ -108,7 +109,8 @@ impl Cluster {
             }
             redirects += 1;
             match (error.code(), redirect(&link, &error).filter(|_| redirects <= QUICK_REDIRECTS)) {
-                // While a slot moves, only a request with a single key can run. A renewal needs no more, so holders keep their locks.
+                // While a slot moves, only a request with a single key can run. A renewal needs no more, so holders
+                // keep their locks.
                 _ if is_moving && call.needs_one_key() && !form.is_for_moving_slot() => form = Form::OwnKey,
                 (Some("ASK"), Some(address)) if call.needs_one_key() => {
                     node = self.node(&address);

@@ -1,7 +1,7 @@
 //! [`Releases`]: the recent releases of a client, which it repeats after a failover.
 //!
-//! A former primary accepts releases that its successor never receives. The lock would then stay held for the rest of its TTL. Repeating a
-//! release is safe, because it names its holder, and no holder id is used twice (rules R1 and D8).
+//! A former primary accepts releases that its successor never receives. The lock would then stay held for the rest of
+//! its TTL. Repeating a release is safe, because it names its holder, and no holder id is used twice (rules R1 and D8).
 
 use dlock_core::{HolderId, LockKey, Moment, locked};
 use std::cmp::Reverse;

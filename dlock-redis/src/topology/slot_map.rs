@@ -19,7 +19,8 @@ impl SlotMap {
     pub(crate) async fn ask(link: &Link, is_seed: bool) -> RedisResult<Self> {
         let reply: Vec<Vec<Value>> = redis::cmd("CLUSTER").arg("SLOTS").query_async(&mut link.connection()).await?;
         let mut map = Self::read(&reply, &link.address);
-        // A cluster with one shard needs no redirects. It may be behind a tunnel or a load balancer, where only the URL's address works.
+        // A cluster with one shard needs no redirects. It may be behind a tunnel or a load balancer, where only the
+        // URL's address works.
         if is_seed && !link.server.is_replica && map.primaries.len() == 1 {
             map.ranges.iter_mut().for_each(|(_, primary)| *primary = link.address.clone());
             map.primaries = [link.address.clone()].into();

@@ -1,5 +1,5 @@
-//! Pins what the backend stores and publishes. Released clients and redis-py share locks with this client only while these tests pass
-//! unchanged.
+//! Pins what the backend stores and publishes. Released clients and redis-py share locks with this client only while
+//! these tests pass unchanged.
 
 use crate::*;
 use dlock_core::{Attempt, Lease, LockBackend, LockKey, Mode, Request, Ttl};
@@ -100,8 +100,8 @@ async fn a_lock_that_a_released_client_has_stored_is_read_and_handed_over() {
     let mut raw = raw(&server);
     let expiry = now_in_micros(&mut raw) / 1_000 + 600_000;
     let entry = format!(
-        "{{\"expiry\":{expiry},\"mode\":\"exclusive\",\"ttl\":30000,\"tokens\":\"1\",\
-         \"since\":1700000000000,\"channel\":\"dlock:0123456789abcdef\",\"label\":\"next\"}}"
+        "{{\"expiry\":{expiry},\"mode\":\"exclusive\",\"ttl\":30000,\"tokens\":\"1\",\"since\":1700000000000,\"\
+         channel\":\"dlock:0123456789abcdef\",\"label\":\"next\"}}"
     );
     let () = raw.pset_ex("k", "aa|1700000000000000|1700000000000015|first", 600_000).unwrap();
     let () = raw.pset_ex("{k}\tfence", "1700000000000015|", 600_000).unwrap();

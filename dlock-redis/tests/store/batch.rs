@@ -32,7 +32,8 @@ fn request(key: &str) -> Request {
     Request::new(LockKey::new(key).unwrap()).with_ttl(Ttl::new(Duration::from_secs(20)).unwrap())
 }
 
-/// Makes all attempts at the same time. The client sends the first call separately, and combines the others into a few requests.
+/// Makes all attempts at the same time. The client sends the first call separately, and combines the others into a few
+/// requests.
 async fn at_once(backend: &RedisBackend, requests: &[Request]) -> Vec<Result<Attempt>> {
     join_all(requests.iter().map(|request| backend.try_acquire(request))).await
 }
@@ -63,8 +64,8 @@ async fn calls_at_the_same_time_need_few_requests() {
     for released in join_all(leases.iter().map(|lease| lease.release(answer_by))).await {
         assert_eq!(released.unwrap(), Release::Released);
     }
-    // The client sends the first `try_acquire` separately, and combines the other 199 into two requests. It sends the releases in
-    // the same way.
+    // The client sends the first `try_acquire` separately, and combines the other 199 into two requests. It sends the
+    // releases in the same way.
     assert_eq!(scripts(&mut raw(&server)) - before, 6);
 }
 
@@ -234,8 +235,8 @@ async fn a_silent_connection_is_replaced_after_the_first_timeout() {
     let patient = request("patient").with_op_timeout(Duration::from_secs(60));
     for round in 0..5 {
         let _silent = proxy.on(Requests::with("EVALSHA"), 0, Action::Stall);
-        // The client sends calls in batches only if an earlier call is still in flight. The test therefore stalls the first call,
-        // which keeps it in flight for the whole round.
+        // The client sends calls in batches only if an earlier call is still in flight. The test therefore stalls the
+        // first call, which keeps it in flight for the whole round.
         let mut first = backend.try_acquire(&patient);
         assert!(futures_util::poll!(&mut first).is_pending());
         let short = request(&format!("short {round}")).with_op_timeout(Duration::from_millis(500));

@@ -34,7 +34,8 @@ fn promote(replica: &RedisServer) {
     let () = redis::cmd("REPLICAOF").arg("NO").arg("ONE").query(&mut raw(replica)).unwrap();
 }
 
-/// Acquires and releases a lock until `stop` is set. Returns the number of acquisitions, and the duration of the slowest one.
+/// Acquires and releases a lock until `stop` is set. Returns the number of acquisitions, and the duration of the
+/// slowest one.
 async fn load(locks: Locks, task: usize, stop: Arc<AtomicU16>) -> (usize, Duration) {
     let clock = Clock::system();
     let mut taken = 0;

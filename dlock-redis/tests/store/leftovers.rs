@@ -261,7 +261,8 @@ async fn waiters_that_arrive_together_are_all_served() {
     }
 }
 
-/// The test moves the expiry of the waiter's queue entry an hour into the future. This can happen if the server's clock is set back.
+/// The test moves the expiry of the waiter's queue entry an hour into the future. This can happen if the server's clock
+/// is set back.
 #[tokio::test]
 async fn a_lease_from_a_hand_over_lasts_no_longer_than_its_ttl() {
     let server = RedisServer::start();
@@ -295,7 +296,8 @@ async fn the_fence_outlasts_the_queue() {
     let mut raw = raw(&server);
     let _guard = locks.lock("k").ttl(Duration::from_secs(60)).acquire().await.unwrap();
     let token: String = raw.get::<_, String>("k").unwrap().split('|').nth(1).unwrap().to_owned();
-    // The fence key now expires in five seconds. When the next waiter joins the queue, it must extend the fence key's TTL.
+    // The fence key now expires in five seconds. When the next waiter joins the queue, it must extend the fence key's
+    // TTL.
     let () = raw.pset_ex("{k}\tfence", format!("{token}|"), 5_000).unwrap();
     let waiting = tokio::spawn(locks.lock("k").ttl(Duration::from_secs(60)).acquire());
     while locks.inspect("k").await.unwrap().waiters.unwrap().is_empty() {

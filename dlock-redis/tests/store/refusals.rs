@@ -1,5 +1,5 @@
-//! If the server rejects a request, the client must report an error. It must not report that another client holds the lock.
-//! The conformance suite has the refusals that affect only writes.
+//! If the server rejects a request, the client must report an error. It must not report that another client holds the
+//! lock. The conformance suite has the refusals that affect only writes.
 #![allow(clippy::unwrap_used)]
 
 use dlock_core::{ErrorKind, Locks};
@@ -35,7 +35,8 @@ fn refusal(raw: &mut redis::Connection) -> Option<String> {
     redis::cmd("EVAL").arg("return redis.call('SET', 'probe', 1)").arg(0).exec(raw).err().map(|error| error.to_string())
 }
 
-/// Two clients that share a connection. `patient` has a long timeout, so that it gets the server's error even on a busy machine.
+/// Two clients that share a connection. `patient` has a long timeout, so that it gets the server's error even on a busy
+/// machine.
 struct Clients {
     hasty: Locks,
     patient: Locks,

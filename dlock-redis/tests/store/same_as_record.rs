@@ -146,7 +146,8 @@ impl Side {
                 self.renew_slot(at);
                 format!("{lost:?}")
             }
-            // Remove only holders. The Redis backend takes longer than the record backend to notice that a waiter was removed.
+            // Remove only holders. The Redis backend takes longer than the record backend to notice that a waiter was
+            // removed.
             Op::Break(at) if self.slots[at].waits.is_none() => {
                 let broken = self.backend.break_lock(&self.key, &self.slots[at].request.holder()).await.unwrap();
                 let lost = match self.slots[at].lease.take() {
@@ -250,8 +251,8 @@ fn compare_answers(url: &str, cases: u32) {
     let case = (prop::collection::vec(0..4_usize, SLOTS), any::<bool>(), prop::collection::vec(op(), 1..40));
     let mut runner = TestRunner::new(Config { cases, failure_persistence: None, ..Config::default() });
     let ran = runner.run(&case, |(modes, alike, ops)| {
-        // With a random mode for each request, most requests would be refused. So in about half of the test cases, all requests have the
-        // same mode.
+        // With a random mode for each request, most requests would be refused. So in about half of the test cases, all
+        // requests have the same mode.
         let modes = if alike { vec![modes[0]; SLOTS] } else { modes };
         runtime.block_on(async {
             let key = key();
@@ -271,7 +272,8 @@ fn compare_answers(url: &str, cases: u32) {
     ran.unwrap();
 }
 
-/// Simulates a crash of the first holder, and returns the order in which the waiters get the lock. `modes` lists the waiters' modes.
+/// Simulates a crash of the first holder, and returns the order in which the waiters get the lock. `modes` lists the
+/// waiters' modes.
 async fn order(backend: Arc<dyn LockBackend>, modes: &[usize]) -> Vec<usize> {
     let clock = backend.clock();
     let key = key();
@@ -349,8 +351,8 @@ async fn a_removed_waiter_queues_again_behind_the_others() {
     assert!(states[0].ends_with("waiters [(Some(2), Some(Exclusive)), (Some(1), Some(Exclusive))]"), "{}", states[0]);
 }
 
-/// Redis remembers the id of a cancelled request for one TTL, and refuses later requests with this id (rule R3). The record backend
-/// does not need to remember the id, because a late request fails its version check.
+/// Redis remembers the id of a cancelled request for one TTL, and refuses later requests with this id (rule R3). The
+/// record backend does not need to remember the id, because a late request fails its version check.
 #[tokio::test]
 async fn only_redis_replaces_a_withdrawn_id() {
     let server = RedisServer::start();

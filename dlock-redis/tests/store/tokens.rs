@@ -182,8 +182,8 @@ async fn lease(backend: &RedisBackend, request: Request) -> Arc<dyn Lease> {
     }
 }
 
-/// Checks that the fence key expires five seconds after the server's clock reaches `token`, or later. Then gives the key a short life, as
-/// older clients do.
+/// Checks that the fence key expires five seconds after the server's clock reaches `token`, or later. Then gives the
+/// key a short life, as older clients do.
 #[track_caller]
 fn check_and_shorten_fence(raw: &mut Connection, token: u64) {
     let left: i64 = raw.pttl(FENCE).unwrap();

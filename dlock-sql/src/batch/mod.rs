@@ -16,10 +16,12 @@ use serde_json::{Value, json};
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
 
-/// RDS Proxy stops sharing a connection after a statement of more than 16 kB. This leaves room for the SQL around the rows.
+/// RDS Proxy stops sharing a connection after a statement of more than 16 kB. This leaves room for the SQL around the
+/// rows.
 const MOST_BYTES_FOR_POOLER: usize = 14_000;
 
-/// Reports that the server has refused a statement for many rows. The callers then send their requests alone, which may succeed.
+/// Reports that the server has refused a statement for many rows. The callers then send their requests alone, which may
+/// succeed.
 pub(crate) fn note_refusal<DB: Dialect>(table: &LockTable<DB>, error: &Error) {
     let Some(error) = driver_error(error).filter(|error| is_refused(error)) else { return };
     let warning = if classify(error).0 == Problem::Unsupported {
@@ -151,7 +153,8 @@ async fn swap_part<DB: Dialect>(table: &LockTable<DB>, changes: &[Change<i64>]) 
     Ok(outcomes)
 }
 
-/// Deletes the rows that still have their version, and returns their number. Returns `None` if each needs a statement of its own.
+/// Deletes the rows that still have their version, and returns their number. Returns `None` if each needs a statement
+/// of its own.
 pub(crate) async fn delete<DB: Dialect>(table: &LockTable<DB>, rows: &[(LockKey, i64)]) -> Result<Option<u64>> {
     if !table.updates_many.load(Ordering::Relaxed) {
         return Ok(None);

@@ -8,15 +8,17 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
 
-/// How long the client keeps a connection for further statements. The pool pings the server each time a connection comes back, so
-/// returning it after each statement would double the number of round trips. Only the pool closes old connections.
+/// How long the client keeps a connection for further statements. The pool pings the server each time a connection
+/// comes back, so returning it after each statement would double the number of round trips. Only the pool closes old
+/// connections.
 const KEEP: Duration = Duration::from_secs(300);
 
-/// A kept connection needs no ping before a statement if the server has answered on it within this time. Gateways drop connections
-/// only after minutes.
+/// A kept connection needs no ping before a statement if the server has answered on it within this time. Gateways drop
+/// connections only after minutes.
 const TRUST: Duration = Duration::from_secs(20);
 
-/// A background task pings a kept connection that has been idle for this long. Renewals with the default TTL come earlier.
+/// A background task pings a kept connection that has been idle for this long. Renewals with the default TTL come
+/// earlier.
 const KEEP_ALIVE: Duration = Duration::from_secs(12);
 
 /// The client closes all connections but one if it has not needed them for this long.
@@ -42,8 +44,8 @@ pub(crate) struct Borrowed<DB: Dialect> {
 }
 
 impl<DB: Dialect> Borrowed<DB> {
-    /// Closes the connection without waiting. The pool would ping it without a time limit, so a dead connection would occupy a slot in
-    /// the pool forever.
+    /// Closes the connection without waiting. The pool would ping it without a time limit, so a dead connection would
+    /// occupy a slot in the pool forever.
     pub(crate) fn discard(self) {
         drop(self.connection.detach());
     }

@@ -14,16 +14,18 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
-/// The channel that all clients listen to. Clients that have no channel of their own, or don't know of them, use only this one.
+/// The channel that all clients listen to. Clients that have no channel of their own, or don't know of them, use only
+/// this one.
 const CHANNEL: &str = "dlock_grants";
 
-/// The channel of one client. On [`CHANNEL`], each grant would wake every client. `None` if dlock has not written this origin.
+/// The channel of one client. On [`CHANNEL`], each grant would wake every client. `None` if dlock has not written this
+/// origin.
 fn channel_of(origin: &str) -> Option<String> {
     (origin.len() <= 32 && origin.bytes().all(|byte| byte.is_ascii_hexdigit())).then(|| format!("dlock_{origin}"))
 }
 
-/// The channels and texts that wake the waiters that got a lock. On [`CHANNEL`], each waiter gets `ID` and `ID KEY`, because each of the
-/// released versions reads only one of the two forms.
+/// The channels and texts that wake the waiters that got a lock. On [`CHANNEL`], each waiter gets `ID` and `ID KEY`,
+/// because each of the released versions reads only one of the two forms.
 pub(crate) fn notifications<V>(change: &Change<V>) -> Vec<[String; 2]> {
     let granted = change.granted.iter().filter_map(|id| change.next.holder(id));
     let notify = |Holder { entry: Entry { id, origin, .. }, .. }: &Holder| match origin.as_deref().and_then(channel_of)
@@ -47,15 +49,17 @@ const SELF_TEST: Duration = Duration::from_secs(1);
 /// At this interval, a listening client checks that the server is still the primary, and has room.
 const QUIET: Duration = Duration::from_secs(10);
 
-/// Returns the number of connections that clients may still open before half are in use, under the limits of the server, the database
-/// and the user.
-const ROOM: &str = "SELECT least(current_setting('max_connections')::int / 2 - (SELECT sum(numbackends) FROM pg_stat_database), \
-                    nullif(d.datconnlimit, -1) / 2 - (SELECT numbackends FROM pg_stat_database WHERE datid = d.oid), \
-                    nullif(r.rolconnlimit, -1) / 2 - (SELECT count(*) FROM pg_stat_activity WHERE usesysid = r.oid))::bigint AS number, \
-                    current_setting('transaction_read_only') = 'off' AS is_primary \
-                    FROM pg_roles r, pg_database d WHERE r.rolname = session_user AND d.datname = current_database()";
+/// Returns the number of connections that clients may still open before half are in use, under the limits of the
+/// server, the database and the user.
+const ROOM: &str = "SELECT least(current_setting('max_connections')::int / 2 - (SELECT sum(numbackends) FROM \
+                    pg_stat_database), nullif(d.datconnlimit, -1) / 2 - (SELECT numbackends FROM pg_stat_database \
+                    WHERE datid = d.oid), nullif(r.rolconnlimit, -1) / 2 - (SELECT count(*) FROM pg_stat_activity \
+                    WHERE usesysid = r.oid))::bigint AS number, current_setting('transaction_read_only') = 'off' AS \
+                    is_primary FROM pg_roles r, pg_database d WHERE r.rolname = session_user AND d.datname = \
+                    current_database()";
 
-/// A task that receives notifications on its own connection, while the client has waiters in a record's queue and the server has room.
+/// A task that receives notifications on its own connection, while the client has waiters in a record's queue and the
+/// server has room.
 #[derive(Debug)]
 pub struct Listener {
     shared: Arc<ListenTask>,
@@ -63,8 +67,8 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Returns `None` if notifications don't arrive, for example behind a transaction pooler. If the connection `seems_direct`, that
-    /// test is left until the client needs its result.
+    /// Returns `None` if notifications don't arrive, for example behind a transaction pooler. If the connection
+    /// `seems_direct`, that test is left until the client needs its result.
     pub(crate) async fn start(table: &Arc<LockTable<Postgres>>, seems_direct: bool) -> Option<Self> {
         let shared = Arc::new(ListenTask {
             table: table.clone(),
@@ -180,8 +184,8 @@ impl ListenTask {
         }
         let mut listener = connected?;
         if !matches!(arrived, Some(Ok(()))) {
-            // A transaction pooler may have run `LISTEN` on one of its own connections to the server. Cancel that subscription,
-            // because its notifications don't reach this client.
+            // A transaction pooler may have run `LISTEN` on one of its own connections to the server. Cancel that
+            // subscription, because its notifications don't reach this client.
             self.clock.timeout_at(self.clock.now() + SELF_TEST, listener.unlisten_all()).await;
             return None;
         }

@@ -1,7 +1,7 @@
 //! [`LockedRows`]: the keys whose rows another transaction seems to have locked.
 //!
-//! Further writes of such a key hardly wait for the row. Otherwise, the retries of one key would occupy the whole pool. While several rows
-//! are locked, no write waits, because the first writes of ever new keys would occupy it too.
+//! Further writes of such a key hardly wait for the row. Otherwise, the retries of one key would occupy the whole pool.
+//! While several rows are locked, no write waits, because the first writes of ever new keys would occupy it too.
 
 use dlock_core::{Moment, locked};
 use lru::LruCache;
@@ -15,7 +15,8 @@ const REMEMBER: Duration = Duration::from_secs(60);
 const SEVERAL: usize = 4;
 const RECENTLY: Duration = Duration::from_secs(5);
 
-/// For each key, the time of its last failure, newest first. A locked range can fail thousands of keys, so no write goes through them all.
+/// For each key, the time of its last failure, newest first. A locked range can fail thousands of keys, so no write
+/// goes through them all.
 #[derive(Debug)]
 pub(super) struct LockedRows(Mutex<LruCache<Vec<u8>, Moment>>);
 

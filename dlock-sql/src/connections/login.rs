@@ -37,8 +37,8 @@ impl Login {
         }
     }
 
-    /// Call this before the pool may open a connection. If a file can't be used, for example because it is half written, the pool keeps
-    /// its settings.
+    /// Call this before the pool may open a connection. If a file can't be used, for example because it is half
+    /// written, the pool keeps its settings.
     pub(crate) fn refresh<DB: Dialect>(&self, pool: &Pool<DB>) {
         let stamp = |file: &PathBuf| file.metadata().and_then(|found| Ok((found.modified()?, found.len()))).ok();
         let current: Vec<_> = self.files.iter().map(stamp).collect();
@@ -60,8 +60,8 @@ impl Login {
         let (host, port) = &self.address;
         if self.replaces_channel_binding && is_untrusted(&error) {
             return Error::invalid_config(
-                "channel_binding is not supported, so the client checks the server's certificate instead, and does not trust it; add \
-                 ca= with a PEM file of its authority, or remove channel_binding",
+                "channel_binding is not supported, so the client checks the server's certificate instead, and does \
+                 not trust it; add ca= with a PEM file of its authority, or remove channel_binding",
             );
         }
         // A login without a password may be a token, and the server repeats it.

@@ -38,13 +38,15 @@ use tokio_util::sync::CancellationToken;
 #[derive(Debug)]
 pub(crate) struct Connections<DB: Dialect> {
     pub(crate) pool: Pool<DB>,
-    /// `None` if the pool belongs to the application. dlock then returns each connection at once, and leaves the pool open.
+    /// `None` if the pool belongs to the application. dlock then returns each connection at once, and leaves the pool
+    /// open.
     pub(crate) login: Option<Login>,
     permits: Permits,
     pub(crate) idle: Arc<Idle<DB>>,
     /// Statements borrow these connections before they open another one.
     shared: Mutex<Vec<Weak<Slot<DB>>>>,
-    /// Read while a connection runs a short statement that no caller waits for. Others wait for that connection, and open no further one.
+    /// Read while a connection runs a short statement that no caller waits for. Others wait for that connection, and
+    /// open no further one.
     pub(crate) errands: RwLock<()>,
     /// How many statements the server has answered.
     answers: AtomicU64,
@@ -56,7 +58,8 @@ pub(crate) struct Connections<DB: Dialect> {
     /// Whether the client may leave gates and prepared statements in its sessions.
     pub(crate) has_sessions: AtomicBool,
     prepares: AtomicBool,
-    /// Whether statements first try to do without a setting. At the mere sight of one, RDS Proxy stops sharing the connection.
+    /// Whether statements first try to do without a setting. At the mere sight of one, RDS Proxy stops sharing the
+    /// connection.
     avoids_settings: AtomicBool,
     /// Signals that a server is read-only. The task that receives notifications then checks its connection.
     pub(crate) demoted: Notify,
@@ -71,8 +74,9 @@ pub(crate) const SEEMS_POOLED: &str =
 /// The client pings the server before it uses a connection that has been in the pool for this long.
 const PING_AFTER: Duration = Duration::from_secs(1);
 
-/// How long the server lets a statement wait for another transaction. It must give up before the client does, because it would not notice
-/// that the client has gone. The limit is the same for all requests, so that they are one entry in `pg_stat_statements`.
+/// How long the server lets a statement wait for another transaction. It must give up before the client does, because
+/// it would not notice that the client has gone. The limit is the same for all requests, so that they are one entry in
+/// `pg_stat_statements`.
 pub(crate) fn lock_wait(op_timeout: Duration) -> Duration {
     (op_timeout / 5).min(Duration::from_secs(3))
 }
@@ -150,7 +154,8 @@ impl<DB: Dialect> Connections<DB> {
 
     /// Runs a statement. Returns by `answer_by`. If that is [`Moment::MAX`], `op_timeout` applies instead.
     ///
-    /// The statement runs in its own task. Otherwise, an unpolled future could tie up a connection that is needed for renewals.
+    /// The statement runs in its own task. Otherwise, an unpolled future could tie up a connection that is needed for
+    /// renewals.
     ///
     /// # Cancel safety
     /// If the future is dropped, the statement still runs.
@@ -193,8 +198,8 @@ impl<DB: Dialect> Connections<DB> {
             }
             return reply;
         }
-        // Leave a quarter of the time for the statement itself. Otherwise, in a long backlog, each statement would start just before its
-        // time limit, time out, and close a healthy connection.
+        // Leave a quarter of the time for the statement itself. Otherwise, in a long backlog, each statement would
+        // start just before its time limit, time out, and close a healthy connection.
         let time = answer_by.since(clock.now());
         let start_by = answer_by - time / 4;
         let answers_before = self.answers.load(Ordering::Relaxed);
@@ -213,8 +218,8 @@ impl<DB: Dialect> Connections<DB> {
         if self.login.is_none() {
             return self.send_on(borrowed, query, answer_by).await;
         }
-        // A statement that has waited still gets its whole time, without its caller. Otherwise, it would close a healthy connection, and on
-        // a slow line, a new one would take too long (rule K1).
+        // A statement that has waited still gets its whole time, without its caller. Otherwise, it would close a
+        // healthy connection, and on a slow line, a new one would take too long (rule K1).
         let this = self.clone();
         let mut reply = Box::pin(async move {
             let _permit = permit;
@@ -290,7 +295,8 @@ impl<DB: Dialect> Connections<DB> {
                 None if clock.now() >= limit => return Err(self.no_connection()),
                 None => {}
             }
-            // The server may accept no further connection, and the pool does not know of those that have become idle since.
+            // The server may accept no further connection, and the pool does not know of those that have become idle
+            // since.
             if let Some(borrowed) = self.idle.take() {
                 return Ok(borrowed);
             }

@@ -1,7 +1,7 @@
 //! [`Prepared`]: lets PostgreSQL plan the frequent statements once per connection.
 //!
-//! Planning takes the server about a millisecond. The driver would prepare a statement in a round trip of its own, so the client sends
-//! `PREPARE` together with the first `EXECUTE`.
+//! Planning takes the server about a millisecond. The driver would prepare a statement in a round trip of its own, so
+//! the client sends `PREPARE` together with the first `EXECUTE`.
 
 use crate::error::has_state;
 use crate::statements::{Arg, Query, in_text};
@@ -19,14 +19,15 @@ pub(crate) fn lacks_language(error: &sqlx::Error) -> bool {
     has_state(error, &["42501", "42704"]) && error.to_string().contains("plpgsql")
 }
 
-/// Makes the server keep one plan, which stays good when a small table grows. A scan that it can't avoid then seems costly enough for the
-/// JIT compiler. Like all of dlock's changes to a session, these must do no harm if a pooler has passed for a direct connection.
+/// Makes the server keep one plan, which stays good when a small table grows. A scan that it can't avoid then seems
+/// costly enough for the JIT compiler. Like all of dlock's changes to a session, these must do no harm if a pooler has
+/// passed for a direct connection.
 const ONE_PLAN: &str =
     "SET LOCAL plan_cache_mode = force_generic_plan; SET LOCAL enable_seqscan = off; SET LOCAL jit = off; ";
 
 /// Removes dlock's prepared statements from the session, and no others.
-const FORGET: &str = "DO 'DECLARE own text; BEGIN FOR own IN SELECT name FROM pg_prepared_statements \
-                      WHERE name ~ ''^dlock_[0-9a-f]+$'' LOOP EXECUTE ''DEALLOCATE '' || own; END LOOP; END'; ";
+const FORGET: &str = "DO 'DECLARE own text; BEGIN FOR own IN SELECT name FROM pg_prepared_statements WHERE name ~ \
+                      ''^dlock_[0-9a-f]+$'' LOOP EXECUTE ''DEALLOCATE '' || own; END LOOP; END'; ";
 
 /// A request whose last statement is prepared.
 #[derive(Debug)]

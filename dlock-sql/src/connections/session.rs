@@ -39,7 +39,8 @@ impl<DB: Dialect> Drop for Session<DB> {
 }
 
 impl<DB: Dialect> Connections<DB> {
-    /// Takes a connection for the caller alone, together with the caller's `slot`. Returns `None` if all connections stay in use.
+    /// Takes a connection for the caller alone, together with the caller's `slot`. Returns `None` if all connections
+    /// stay in use.
     pub(crate) async fn session(
         self: &Arc<Self>,
         slot: OwnedSemaphorePermit,

@@ -3,7 +3,8 @@
 use crate::error::{classify, has_state, is_disconnected, mysql_number};
 use dlock_core::{Effect, Error, ErrorKind};
 
-/// The error of the application's own statement, or of the commit. It is retryable only if the same transaction may succeed later.
+/// The error of the application's own statement, or of the commit. It is retryable only if the same transaction may
+/// succeed later.
 pub(super) fn failed(error: sqlx::Error) -> Error {
     let (problem, effect) = classify(&error);
     let kind = match problem.kind() {
@@ -15,14 +16,16 @@ pub(super) fn failed(error: sqlx::Error) -> Error {
         error.as_database_error().and_then(|error| error.code()).is_some_and(|state| state.starts_with("23"));
     let message = match is_disconnected(&error) {
         true => {
-            "the database has closed the fenced transaction's connection, perhaps after a pause longer than the time limit"
+            "the database has closed the fenced transaction's connection, perhaps after a pause longer than the time \
+             limit"
         }
         false => "a statement of the fenced transaction failed",
     };
     Error::new(kind, message).with_effect(if is_violation { Effect::NotApplied } else { effect }).with_source(error)
 }
 
-/// For dlock's own statements, a duplicate key is a conflict, and a NULL shows a read-only server. For others, they are mistakes.
+/// For dlock's own statements, a duplicate key is a conflict, and a NULL shows a read-only server. For others, they are
+/// mistakes.
 fn is_temporary(error: &sqlx::Error) -> bool {
     match (mysql_number(error), error) {
         // Only the text says which option of the server forbids the statement.
@@ -40,8 +43,8 @@ pub(super) fn is_lock_timeout(error: &sqlx::Error) -> bool {
 
 pub(super) fn occupied(resource: &str, error: sqlx::Error) -> Error {
     let message = format!(
-        "another transaction has kept the fence of {resource:?} for longer than the time limit, so an earlier holder may be frozen in \
-         it; try again, or end that holder's session in the database"
+        "another transaction has kept the fence of {resource:?} for longer than the time limit, so an earlier holder \
+         may be frozen in it; try again, or end that holder's session in the database"
     );
     Error::new(ErrorKind::Unavailable, message).with_source(error)
 }

@@ -1,7 +1,8 @@
 //! Fencing in your own database: a holder that has lost its lock can neither read nor write.
 //!
-//! A holder may lose its lock without noticing. [`Fence::run`] runs your statements in a transaction. The transaction first compares the
-//! holder's fencing token with the largest token seen for the resource. Use it for reads as well as writes:
+//! A holder may lose its lock without noticing. [`Fence::run`] runs your statements in a transaction. The transaction
+//! first compares the holder's fencing token with the largest token seen for the resource. Use it for reads as well as
+//! writes:
 //!
 //! ```no_run
 //! # mod dlocks { pub use dlock_core::*; pub use dlock_sql as sql; }
@@ -17,13 +18,15 @@
 //! }
 //! ```
 //!
-//! Once the new holder has read the data using its token, the database rejects the previous holder. If that read did not use the token,
-//! the previous holder could still write afterwards. The new holder would then overwrite that change.
+//! Once the new holder has read the data using its token, the database rejects the previous holder. If that read did
+//! not use the token, the previous holder could still write afterwards. The new holder would then overwrite that
+//! change.
 //!
-//! The lock itself may be in another store, such as Redis. Keep the fence's rows during a [move](dlock_core::StoreMove) to another store,
-//! because the tokens keep growing.
+//! The lock itself may be in another store, such as Redis. Keep the fence's rows during a [move](dlock_core::StoreMove)
+//! to another store, because the tokens keep growing.
 //!
-//! `Pool` and `Transaction` come from `sqlx` 0.9. For other drivers, [`SqlFence`](dlock_sql_fence::SqlFence) has the statements.
+//! `Pool` and `Transaction` come from `sqlx` 0.9. For other drivers, [`SqlFence`](dlock_sql_fence::SqlFence) has the
+//! statements.
 
 mod admission;
 mod failure;
@@ -45,15 +48,15 @@ pub use crate::database::SqlDatabase as Fenced;
 
 /// Runs `body` in a transaction and commits it. Fails if a later holder has already used `resource`.
 ///
-/// The transaction begins with [`admit`], so no earlier holder can write afterwards. Use `run` for every read and write under the
-/// lock. You can call it more than once.
+/// The transaction begins with [`admit`], so no earlier holder can write afterwards. Use `run` for every read and write
+/// under the lock. You can call it more than once.
 ///
-/// If `body` fails, the transaction is rolled back. `body` may pause for any time, so the successors of a holder that is frozen in it
-/// get errors. [`Fence::run`] ends such a transaction, and lets the body return its own error type.
+/// If `body` fails, the transaction is rolled back. `body` may pause for any time, so the successors of a holder that
+/// is frozen in it get errors. [`Fence::run`] ends such a transaction, and lets the body return its own error type.
 ///
 /// # Cancel safety
-/// If the future is dropped before the commit, nothing changes. If the future is dropped during the commit, the transaction may
-/// or may not be committed.
+/// If the future is dropped before the commit, nothing changes. If the future is dropped during the commit, the
+/// transaction may or may not be committed.
 ///
 /// # Errors
 /// The same errors as [`admit`]. If a statement in `body` fails, the source of the error is the `sqlx::Error`, and a
@@ -73,11 +76,11 @@ pub async fn run<DB: SqlDatabase, T>(
     Ok(output)
 }
 
-/// Fails if `resource` has already been used with a larger token. Otherwise, stores `token` in the `dlock_fences` table. The resource
-/// name must be 1 to 255 bytes long. Call `admit` yourself only if you do not use [`run`].
+/// Fails if `resource` has already been used with a larger token. Otherwise, stores `token` in the `dlock_fences`
+/// table. The resource name must be 1 to 255 bytes long. Call `admit` yourself only if you do not use [`run`].
 ///
-/// Call `admit` before the transaction reads or writes anything else. Commit the transaction even if your own statements only
-/// read, because a rollback would also remove the token that `admit` has stored.
+/// Call `admit` before the transaction reads or writes anything else. Commit the transaction even if your own
+/// statements only read, because a rollback would also remove the token that `admit` has stored.
 ///
 /// The next call to `admit` for the same resource waits until this transaction ends, but for at most 14 s.
 ///
@@ -85,11 +88,12 @@ pub async fn run<DB: SqlDatabase, T>(
 /// Cancel-safe: the token is stored only when you commit the transaction.
 ///
 /// # Errors
-/// - [`ErrorKind::LeaseLost`], with a [`StaleToken`] as its source, if the table already contains a larger token for `resource`.
-///   Roll back the transaction.
+/// - [`ErrorKind::LeaseLost`], with a [`StaleToken`] as its source, if the table already contains a larger token for
+///   `resource`. Roll back the transaction.
 /// - [`ErrorKind::InvalidConfig`] if the table is missing. The message contains the SQL that creates it.
-/// - [`ErrorKind::Unavailable`] if the database does not reply, or if another transaction keeps the row for too long. Under
-///   `REPEATABLE READ` or `SERIALIZABLE` isolation, this error can also mean that a concurrent transaction has stored a token for `resource`.
+/// - [`ErrorKind::Unavailable`] if the database does not reply, or if another transaction keeps the row for too long.
+///   Under `REPEATABLE READ` or `SERIALIZABLE` isolation, this error can also mean that a concurrent transaction has
+///   stored a token for `resource`.
 pub async fn admit<DB: SqlDatabase>(
     transaction: &mut Transaction<'_, DB>,
     resource: &str,
@@ -115,8 +119,8 @@ pub async fn admit_in<DB: SqlDatabase>(
     enter::<DB>(transaction, table, resource, &admission).await
 }
 
-/// Like [`admit`], for the [`fence_floor`](dlock_core::Held::fence_floor) of a shared lock or a permit. Fails only if a later exclusive
-/// holder has used `resource`. After the commit, the fence refuses all earlier exclusive holders.
+/// Like [`admit`], for the [`fence_floor`](dlock_core::Held::fence_floor) of a shared lock or a permit. Fails only if a
+/// later exclusive holder has used `resource`. After the commit, the fence refuses all earlier exclusive holders.
 ///
 /// Other readers wait until this transaction ends. With [`Fence::run`], they don't.
 ///

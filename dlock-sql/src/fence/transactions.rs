@@ -59,25 +59,26 @@ impl<DB: SqlDatabase> Fence<DB> {
         Ok(Self { sql: self.sql.table(table)?, table: table.to_owned(), ..self })
     }
 
-    /// Sets how long a body may pause between two statements. The server then ends the transaction, so that a frozen holder does not
-    /// block its successor. The default is 10 s: see [`SqlFence::time_limit`].
+    /// Sets how long a body may pause between two statements. The server then ends the transaction, so that a frozen
+    /// holder does not block its successor. The default is 10 s: see [`SqlFence::time_limit`].
     #[must_use]
     pub fn time_limit(self, limit: Duration) -> Self {
         Self { sql: self.sql.time_limit(limit), ..self }
     }
 
-    /// Runs `body` in a transaction, and commits it unless `body` fails or a later holder has used `resource`. Use this for every read
-    /// and write under the lock. `body` must return the error of a failed statement, because the server may have ended the transaction.
+    /// Runs `body` in a transaction, and commits it unless `body` fails or a later holder has used `resource`. Use this
+    /// for every read and write under the lock. `body` must return the error of a failed statement, because the
+    /// server may have ended the transaction.
     ///
-    /// Holders of a shared lock or a permit run their bodies at the same time. The fence checks them before and after the body, so a
-    /// body that a later writer has overtaken is rolled back.
+    /// Holders of a shared lock or a permit run their bodies at the same time. The fence checks them before and after
+    /// the body, so a body that a later writer has overtaken is rolled back.
     ///
     /// # Cancel safety
     /// If the future is dropped before the commit, the body changes nothing. During the commit, the outcome is unknown.
     ///
     /// # Errors
-    /// The body's own error as it is, the errors of [`admit`](super::admit), and `LeaseLost` if `held` is no longer valid. If the commit
-    /// fails, [`Error::effect`] tells whether it may have succeeded.
+    /// The body's own error as it is, the errors of [`admit`](super::admit), and `LeaseLost` if `held` is no longer
+    /// valid. If the commit fails, [`Error::effect`] tells whether it may have succeeded.
     pub async fn run<T, E: From<Error>>(
         &self,
         resource: &str,
@@ -110,10 +111,12 @@ impl<DB: SqlDatabase> Fence<DB> {
         self.visit(Visit { resource, admission, held: None, is_shared: false }, body).await?
     }
 
-    /// Deletes the rows of the resources that nobody has used for `unused_for` (at least an hour), and returns their number.
+    /// Deletes the rows of the resources that nobody has used for `unused_for` (at least an hour), and returns their
+    /// number.
     ///
-    /// Choose a time above your longest TTL. [`run`](Self::run) then stays safe, because it checks the lease after it has created a row.
-    /// The functions that take only a token can't do that, so for them the time must be one that no holder can outlive.
+    /// Choose a time above your longest TTL. [`run`](Self::run) then stays safe, because it checks the lease after it
+    /// has created a row. The functions that take only a token can't do that, so for them the time must be one that
+    /// no holder can outlive.
     ///
     /// # Cancel safety
     /// Cancel-safe.
@@ -182,7 +185,8 @@ impl<DB: SqlDatabase> Fence<DB> {
 
     async fn admit(&self, connection: &mut DB::Connection, visit: &Visit<'_>) -> Result<()> {
         enter::<DB>(connection, &self.table, visit.resource, &visit.admission).await?;
-        // A later holder's row may have been purged. A lease that is still valid had no successor when this transaction locked the row.
+        // A later holder's row may have been purged. A lease that is still valid had no successor when this transaction
+        // locked the row.
         visit.held.map_or(Ok(()), Held::check)
     }
 }

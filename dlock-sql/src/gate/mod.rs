@@ -22,8 +22,8 @@ use tokio::sync::{Semaphore, watch};
 /// How long a write waits for the gate's connection, if another statement has borrowed it.
 const BORROWED: Duration = Duration::from_millis(50);
 
-const REFUSED: &str = "the database has refused a statement of the gate, so it no longer orders this client's waiters; \
-                       with pooler=true in the URL, the client sends no such statement";
+const REFUSED: &str = "the database has refused a statement of the gate, so it no longer orders this client's \
+                       waiters; with pooler=true in the URL, the client sends no such statement";
 
 #[derive(Debug)]
 pub(crate) struct SqlGates<DB: Dialect> {
@@ -56,7 +56,8 @@ impl<DB: Dialect> SqlGates<DB> {
         }
     }
 
-    /// Fails if the gate is closed only because its owner waits for a locked row. The caller would otherwise report a busy lock (rule G5).
+    /// Fails if the gate is closed only because its owner waits for a locked row. The caller would otherwise report a
+    /// busy lock (rule G5).
     async fn check_row(&self, entered: Entered<i64>, take: &Take, visit: &Visit) -> Result<Option<Entered<i64>>> {
         let LockTable { connections, sql, .. } = &*self.table;
         if is_closed_without_a_holder(&entered) {

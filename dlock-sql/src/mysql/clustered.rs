@@ -1,14 +1,14 @@
 //! [`Cluster`]: a MySQL or MariaDB server that is one of several nodes.
 //!
-//! By default, a node answers reads before it has applied the other nodes' writes. A client would then miss its own lease, report it as
-//! lost, and leave it held. So each session waits for these writes (rule E4).
+//! By default, a node answers reads before it has applied the other nodes' writes. A client would then miss its own
+//! lease, report it as lost, and leave it held. So each session waits for these writes (rule E4).
 
 use sqlx::mysql::MySqlRow;
 use sqlx::{AssertSqlSafe, MySqlConnection, Row};
 
 /// Unlike `SELECT @@name`, this statement works on servers that lack a variable.
-const VARIABLES: &str = "SHOW SESSION VARIABLES WHERE Variable_name IN \
-                         ('wsrep_on', 'wsrep_sync_wait', 'group_replication_group_name', 'group_replication_consistency')";
+const VARIABLES: &str = "SHOW SESSION VARIABLES WHERE Variable_name IN ('wsrep_on', 'wsrep_sync_wait', \
+                         'group_replication_group_name', 'group_replication_consistency')";
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Cluster {

@@ -14,13 +14,15 @@ pub(super) fn of_session(lock_wait: Duration) -> String {
 pub(super) fn preamble(terms: &Terms<'_>) -> String {
     let Some(key) = terms.locked_row else { return String::new() };
     format!(
-        "SELECT {HINT} COUNT(*) FROM {} WHERE `key` = {} HAVING COUNT(*) > 1 /*!80001 FOR UPDATE NOWAIT */ /*M!100300 FOR UPDATE NOWAIT */; ",
+        "SELECT {HINT} COUNT(*) FROM {} WHERE `key` = {} HAVING COUNT(*) > 1 /*!80001 FOR UPDATE NOWAIT */ /*M!100300 \
+         FOR UPDATE NOWAIT */; ",
         terms.table,
         literal(Arg::Key(key))
     )
 }
 
-/// By default, MySQL waits a year for a locked table, even if the client has gone. MariaDB notices that, and ignores the hint.
+/// By default, MySQL waits a year for a locked table, even if the client has gone. MariaDB notices that, and ignores
+/// the hint.
 const HINT: &str = "/*+ SET_VAR(lock_wait_timeout = 1) */";
 
 /// Limits each statement's wait for a locked table, in any session. The arguments must not be in the text yet.

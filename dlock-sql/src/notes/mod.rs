@@ -1,4 +1,5 @@
-//! Keeps notes as rows of the lock table. The key is the name and [`NOTE_MARK`], so a row policy for a prefix also covers its notes.
+//! Keeps notes as rows of the lock table. The key is the name and [`NOTE_MARK`], so a row policy for a prefix also
+//! covers its notes.
 
 mod requests;
 

@@ -29,86 +29,89 @@ use std::sync::atomic::Ordering;
 pub fn postgres_schema(table: &str) -> String {
     let fences = postgres_fences(&fences_beside(table));
     format!(
-        "CREATE TABLE IF NOT EXISTS {table} (key text COLLATE \"C\" PRIMARY KEY, version bigint NOT NULL, record text NOT NULL, \
-         holders text NOT NULL, expires timestamptz, last_token bigint NOT NULL DEFAULT 0, changed timestamptz NOT NULL) \
-         WITH (fillfactor = 50); \
-         ALTER TABLE {table} ADD COLUMN IF NOT EXISTS expires timestamptz, \
-         ADD COLUMN IF NOT EXISTS last_token bigint NOT NULL DEFAULT 0; \
-         UPDATE {table} SET last_token = substring(record FROM '\"last_token\":([0-9]{{1,18}})')::bigint \
-         WHERE last_token = 0 AND record ~ '\"last_token\":[0-9]{{1,18}}'; \
-         {fences}; COMMENT ON TABLE {table} IS 'dlock schema {VERSION}'"
+        "CREATE TABLE IF NOT EXISTS {table} (key text COLLATE \"C\" PRIMARY KEY, version bigint NOT NULL, record text \
+         NOT NULL, holders text NOT NULL, expires timestamptz, last_token bigint NOT NULL DEFAULT 0, changed \
+         timestamptz NOT NULL) WITH (fillfactor = 50); ALTER TABLE {table} ADD COLUMN IF NOT EXISTS expires \
+         timestamptz, ADD COLUMN IF NOT EXISTS last_token bigint NOT NULL DEFAULT 0; UPDATE {table} SET last_token = \
+         substring(record FROM '\"last_token\":([0-9]{{1,18}})')::bigint WHERE last_token = 0 AND record ~ \
+         '\"last_token\":[0-9]{{1,18}}'; {fences}; COMMENT ON TABLE {table} IS 'dlock schema {VERSION}'"
     )
 }
 
-/// The SQL that creates the table for fencing tokens in PostgreSQL. If your locks are in another store, such as Redis, you need
-/// only this table in the database.
+/// The SQL that creates the table for fencing tokens in PostgreSQL. If your locks are in another store, such as Redis,
+/// you need only this table in the database.
 pub fn postgres_fences(table: &str) -> String {
     format!(
-        "CREATE TABLE IF NOT EXISTS {table} (resource text COLLATE \"C\" PRIMARY KEY, token bigint NOT NULL, \
-         changed timestamptz NOT NULL)"
+        "CREATE TABLE IF NOT EXISTS {table} (resource text COLLATE \"C\" PRIMARY KEY, token bigint NOT NULL, changed \
+         timestamptz NOT NULL)"
     )
 }
 
 /// The server's time in microseconds since 1970.
 const MICROS: &str = "(extract(epoch FROM clock_timestamp()) * 1000000)::bigint AS number";
 
-/// True if the server is a replica, or if its configuration makes it read-only, as after a failover. On a primary, a user or a database
-/// that is read-only by default still reads the present state.
-const READ_ONLY: &str = "CASE WHEN current_setting('transaction_read_only')::bool THEN pg_is_in_recovery() OR NOT EXISTS \
-                         (SELECT FROM pg_show_all_settings() WHERE name = 'default_transaction_read_only' \
-                         AND source IN ('user', 'database', 'database user', 'client', 'session')) ELSE false END AS read_only";
+/// True if the server is a replica, or if its configuration makes it read-only, as after a failover. On a primary, a
+/// user or a database that is read-only by default still reads the present state.
+const READ_ONLY: &str = "CASE WHEN current_setting('transaction_read_only')::bool THEN pg_is_in_recovery() OR NOT \
+                         EXISTS (SELECT FROM pg_show_all_settings() WHERE name = 'default_transaction_read_only' AND \
+                         source IN ('user', 'database', 'database user', 'client', 'session')) ELSE false END AS \
+                         read_only";
 
 /// The key of the advisory lock that a client holds while it creates the tables.
 const INIT_LOCK: i64 = 0x646c_6f63_6b00;
 
-/// Converts the JSON argument of `update_many` to rows. Without `unnest`, the query planner would overestimate the row count, and
-/// might scan the whole table.
-const CHANGES: &str = "unnest(ARRAY(SELECT jsonb_array_elements($1::jsonb))) change CROSS JOIN jsonb_to_record(change) \
-                       c (name text, expected bigint, next bigint, record text, holders text, expires bigint, last_token bigint)";
+/// Converts the JSON argument of `update_many` to rows. Without `unnest`, the query planner would overestimate the row
+/// count, and might scan the whole table.
+const CHANGES: &str = "unnest(ARRAY(SELECT jsonb_array_elements($1::jsonb))) change CROSS JOIN \
+                       jsonb_to_record(change) c (name text, expected bigint, next bigint, record text, holders text, \
+                       expires bigint, last_token bigint)";
 
 /// The value of the column `changed` after a write through a gate.
-const SELDOM_CHANGED: &str = "CASE WHEN l.changed BETWEEN clock_timestamp() - interval '1 minute' AND clock_timestamp() \
-                              THEN l.changed ELSE clock_timestamp() END";
+const SELDOM_CHANGED: &str = "CASE WHEN l.changed BETWEEN clock_timestamp() - interval '1 minute' AND \
+                              clock_timestamp() THEN l.changed ELSE clock_timestamp() END";
 
 const EXPIRES: &str = "timestamptz 'epoch' + $4 * interval '1 microsecond'";
 
 /// The form of [`Statements::update`] with this value for `changed`. It evaluates `then` if it has written the row.
 fn update(table: &str, changed: &str, then: &str) -> String {
-    // If the row changed while the statement waited for it, the second SELECT still sees the expected version, and returns nothing. The
-    // condition `number > 0` makes the server notify once for the changed row, and not before it.
+    // If the row changed while the statement waited for it, the second SELECT still sees the expected version, and
+    // returns nothing. The condition `number > 0` makes the server notify once for the changed row, and not before
+    // it.
     format!(
-        "{FREQUENT}WITH changed AS (UPDATE {table} l SET version = $1, record = $2, holders = $3, expires = {EXPIRES}, last_token = $5, \
-         changed = {changed} WHERE key = $6 AND version = $7 RETURNING {MICROS}, {COMMIT}) \
-         SELECT number, NULL::bigint AS version, NULL::text AS record, pg_backend_pid()::bigint AS token, {then}, \
-         (SELECT count(pg_notify(n ->> 0, n ->> 1)) FROM json_array_elements($8::json) n WHERE number > 0) FROM changed \
-         UNION ALL SELECT {MICROS}, version, record, NULL, NULL, 0 FROM {table} WHERE key = $6 AND version <> $7"
+        "{FREQUENT}WITH changed AS (UPDATE {table} l SET version = $1, record = $2, holders = $3, expires = \
+         {EXPIRES}, last_token = $5, changed = {changed} WHERE key = $6 AND version = $7 RETURNING {MICROS}, \
+         {COMMIT}) SELECT number, NULL::bigint AS version, NULL::text AS record, pg_backend_pid()::bigint AS token, \
+         {then}, (SELECT count(pg_notify(n ->> 0, n ->> 1)) FROM json_array_elements($8::json) n WHERE number > 0) \
+         FROM changed UNION ALL SELECT {MICROS}, version, record, NULL, NULL, 0 FROM {table} WHERE key = $6 AND \
+         version <> $7"
     )
 }
 
 /// The record after a take whose token is the column `number`. The arguments are expressions.
 fn taken_record(first_text: &str, second_text: &str, expires: &str, further: &str) -> String {
     format!(
-        "concat('{{\"v\":1,\"last_token\":', number + {further}, ',\"last_exclusive\":', number + {further}, ',\"holders\":[', \
-         {first_text}, number, {second_text}, number, ',\"floor\":', number, ',\"expires\":', {expires}, '}}]}}')"
+        "concat('{{\"v\":1,\"last_token\":', number + {further}, ',\"last_exclusive\":', number + {further}, \
+         ',\"holders\":[', {first_text}, number, {second_text}, number, ',\"floor\":', number, ',\"expires\":', \
+         {expires}, '}}]}}')"
     )
 }
 
 /// The condition under which a take may write the row `l` (rules G1 and G2). The arguments are expressions.
 fn may_take(token: &str, sent: &str) -> String {
     format!(
-        "l.record = concat('{{\"v\":1,\"last_token\":', l.last_token, ',\"last_exclusive\":', l.last_token, '}}') \
-         AND l.last_token < {token} AND l.changed < timestamptz 'epoch' + {sent} * interval '1 microsecond'"
+        "l.record = concat('{{\"v\":1,\"last_token\":', l.last_token, ',\"last_exclusive\":', l.last_token, '}}') AND \
+         l.last_token < {token} AND l.changed < timestamptz 'epoch' + {sent} * interval '1 microsecond'"
     )
 }
 
-/// Begins a write of the rows `c`, which the statement has locked. Each of them meets its row in the primary key. With an `UPDATE`, the
-/// server would choose a join, and the plan for a small table would read all of it for ever.
+/// Begins a write of the rows `c`, which the statement has locked. Each of them meets its row in the primary key. With
+/// an `UPDATE`, the server would choose a join, and the plan for a small table would read all of it for ever.
 fn overwrite(table: &str, values: &str, rows: &str, changed: &str) -> String {
     format!(
-        "INSERT INTO {table} AS l (key, version, record, holders, expires, last_token, changed) \
-         SELECT DISTINCT ON (1) c.name COLLATE \"C\", {values}, clock_timestamp() FROM {rows} \
-         ON CONFLICT (key) DO UPDATE SET version = excluded.version, record = excluded.record, holders = excluded.holders, \
-         expires = excluded.expires, last_token = excluded.last_token, changed = {changed}"
+        "INSERT INTO {table} AS l (key, version, record, holders, expires, last_token, changed) SELECT DISTINCT ON \
+         (1) c.name COLLATE \"C\", {values}, clock_timestamp() FROM {rows} ON CONFLICT (key) DO UPDATE SET version = \
+         excluded.version, record = excluded.record, holders = excluded.holders, expires = excluded.expires, \
+         last_token = excluded.last_token, changed = {changed}"
     )
 }
 
@@ -127,29 +130,27 @@ fn take_many(table: &str, gate: &str) -> String {
         format!("(SELECT * FROM wanted WHERE NOT is_new) c {}", unlocked(table, &may_take("c.number", "c.sent")));
     let update = overwrite(table, values, &idle, SELDOM_CHANGED);
     format!(
-        "{FREQUENT}\
-         WITH asked AS MATERIALIZED (SELECT c.*, l.version, l.record, {MICROS}, pg_try_advisory_xact_lock({gate}) AS is_open \
-         FROM unnest(ARRAY(SELECT jsonb_array_elements($1::jsonb))) take CROSS JOIN jsonb_to_record(take) c (name text, next bigint, \
-         first_text text, second_text text, holders text, expires bigint, further bigint, sent bigint) \
-         LEFT JOIN LATERAL (SELECT version, record FROM {table} WHERE key = c.name LIMIT 1) l ON true), \
-         wanted AS (SELECT name, next, {record} AS record, holders, number, number + further AS last_token, sent, \
-         timestamptz 'epoch' + expires * interval '1 microsecond' AS expires, version IS NULL AS is_new \
-         FROM asked WHERE is_open AND number < expires), \
-         inserted AS (INSERT INTO {table} (key, version, record, holders, expires, last_token, changed) \
-         SELECT name, {values}, clock_timestamp() FROM wanted c WHERE is_new ORDER BY name COLLATE \"C\" \
-         ON CONFLICT (key) DO NOTHING RETURNING key, version, record, {COMMIT}), \
-         updated AS ({update} RETURNING l.key, l.version, l.record, {COMMIT}) \
-         SELECT {MICROS}, convert_to(name, 'UTF8') AS key, coalesce(taken.version, asked.version) AS version, \
-         coalesce(taken.record, asked.record) AS record, CASE WHEN is_open THEN 1::bigint END AS token FROM asked \
-         LEFT JOIN (SELECT key, version, record FROM inserted UNION ALL SELECT key, version, record FROM updated) taken \
-         ON taken.key = name"
+        "{FREQUENT}WITH asked AS MATERIALIZED (SELECT c.*, l.version, l.record, {MICROS}, \
+         pg_try_advisory_xact_lock({gate}) AS is_open FROM unnest(ARRAY(SELECT jsonb_array_elements($1::jsonb))) take \
+         CROSS JOIN jsonb_to_record(take) c (name text, next bigint, first_text text, second_text text, holders text, \
+         expires bigint, further bigint, sent bigint) LEFT JOIN LATERAL (SELECT version, record FROM {table} WHERE \
+         key = c.name LIMIT 1) l ON true), wanted AS (SELECT name, next, {record} AS record, holders, number, number \
+         + further AS last_token, sent, timestamptz 'epoch' + expires * interval '1 microsecond' AS expires, version \
+         IS NULL AS is_new FROM asked WHERE is_open AND number < expires), inserted AS (INSERT INTO {table} (key, \
+         version, record, holders, expires, last_token, changed) SELECT name, {values}, clock_timestamp() FROM wanted \
+         c WHERE is_new ORDER BY name COLLATE \"C\" ON CONFLICT (key) DO NOTHING RETURNING key, version, record, \
+         {COMMIT}), updated AS ({update} RETURNING l.key, l.version, l.record, {COMMIT}) SELECT {MICROS}, \
+         convert_to(name, 'UTF8') AS key, coalesce(taken.version, asked.version) AS version, coalesce(taken.record, \
+         asked.record) AS record, CASE WHEN is_open THEN 1::bigint END AS token FROM asked LEFT JOIN (SELECT key, \
+         version, record FROM inserted UNION ALL SELECT key, version, record FROM updated) taken ON taken.key = name"
     )
 }
 
 fn gate_statements(table: &str) -> GateStatements {
     let gate_of = |key: &str| format!("hashtextextended({key}, '{table}'::regclass::oid::bigint)");
     let gate = gate_of("$6");
-    // A waiter that passes the gate before the commit then waits for the row. Only a session with the gate has dlock's setting.
+    // A waiter that passes the gate before the commit then waits for the row. Only a session with the gate has dlock's
+    // setting.
     let open = |gate: &str| {
         format!("CASE WHEN pg_advisory_unlock({gate}) THEN set_config('idle_session_timeout', NULL, false) END")
     };
@@ -158,28 +159,26 @@ fn gate_statements(table: &str) -> GateStatements {
     // The statement sees the table as it was at its start, except where it locks a row.
     let take = |before: &str, passing: &str| {
         format!(
-            "{before}{FREQUENT}\
-             WITH gate AS MATERIALIZED (SELECT {MICROS}{passing}), \
-             taken AS (INSERT INTO {table} AS l (version, record, holders, expires, last_token, key, changed) \
-             SELECT $1, {record}, $3, {EXPIRES}, number + $5, $6, clock_timestamp() FROM gate WHERE number < $4 \
-             ON CONFLICT (key) DO UPDATE SET version = excluded.version, record = excluded.record, holders = excluded.holders, \
-             expires = excluded.expires, last_token = excluded.last_token, changed = {SELDOM_CHANGED} \
-             WHERE {may_take} RETURNING version, record, {COMMIT}) \
-             SELECT {MICROS}, version, record, (SELECT pg_backend_pid()::bigint FROM gate) AS token FROM (VALUES (1)) one LEFT JOIN \
-             (SELECT version, record FROM taken UNION ALL SELECT * FROM (SELECT version, record FROM {table} WHERE key = $6 \
-             AND EXISTS (SELECT FROM gate) AND NOT EXISTS (SELECT FROM taken) FOR SHARE) latest \
-             UNION ALL SELECT version, record FROM {table} WHERE key = $6 AND NOT EXISTS (SELECT FROM gate)) found ON true"
+            "{before}{FREQUENT}WITH gate AS MATERIALIZED (SELECT {MICROS}{passing}), taken AS (INSERT INTO {table} AS \
+             l (version, record, holders, expires, last_token, key, changed) SELECT $1, {record}, $3, {EXPIRES}, \
+             number + $5, $6, clock_timestamp() FROM gate WHERE number < $4 ON CONFLICT (key) DO UPDATE SET version = \
+             excluded.version, record = excluded.record, holders = excluded.holders, expires = excluded.expires, \
+             last_token = excluded.last_token, changed = {SELDOM_CHANGED} WHERE {may_take} RETURNING version, record, \
+             {COMMIT}) SELECT {MICROS}, version, record, (SELECT pg_backend_pid()::bigint FROM gate) AS token FROM \
+             (VALUES (1)) one LEFT JOIN (SELECT version, record FROM taken UNION ALL SELECT * FROM (SELECT version, \
+             record FROM {table} WHERE key = $6 AND EXISTS (SELECT FROM gate) AND NOT EXISTS (SELECT FROM taken) FOR \
+             SHARE) latest UNION ALL SELECT version, record FROM {table} WHERE key = $6 AND NOT EXISTS (SELECT FROM \
+             gate)) found ON true"
         )
     };
     let half_of =
         |limit: &str| format!("nullif(ceil(extract(epoch FROM current_setting('{limit}', true)::interval) * 500), 0)");
-    // The wait is a statement of its own, so that a waiter has no lock on the table, behind which `VACUUM FULL` and then the holder would
-    // wait. It ends before the server's own limits. Without the second setting, the request of a client that has gone would go on
-    // waiting. PostgreSQL 14 has it only on Linux.
+    // The wait is a statement of its own, so that a waiter has no lock on the table, behind which `VACUUM FULL` and
+    // then the holder would wait. It ends before the server's own limits. Without the second setting, the request
+    // of a client that has gone would go on waiting. PostgreSQL 14 has it only on Linux.
     let wait = format!(
-        "SELECT set_config('lock_timeout', least($9, {}, {})::bigint::text, true), \
-         CASE WHEN version() LIKE '%linux%' THEN set_config('client_connection_check_interval', '250', true) END; \
-         SELECT pg_advisory_xact_lock({gate}); ",
+        "SELECT set_config('lock_timeout', least($9, {}, {})::bigint::text, true), CASE WHEN version() LIKE '%linux%' \
+         THEN set_config('client_connection_check_interval', '250', true) END; SELECT pg_advisory_xact_lock({gate}); ",
         half_of("statement_timeout"),
         half_of("transaction_timeout")
     );
@@ -195,14 +194,14 @@ fn gate_statements(table: &str) -> GateStatements {
         // The next waiter stands still during this statement. The record becomes idle, so there is nobody to notify.
         update_and_open_unflushed: format!(
             "{FREQUENT}UPDATE {table} l SET version = $1, record = $2, holders = $3, expires = NULL, last_token = $5, \
-             changed = {SELDOM_CHANGED} WHERE key = $6 AND version = $7 \
-             RETURNING {MICROS}, pg_backend_pid()::bigint AS token, {}, set_config('synchronous_commit', 'off', true)",
+             changed = {SELDOM_CHANGED} WHERE key = $6 AND version = $7 RETURNING {MICROS}, pg_backend_pid()::bigint \
+             AS token, {}, set_config('synchronous_commit', 'off', true)",
             open(&gate)
         ),
         // After a failed request, the session may lack the gate, and the server would log a warning.
         open: format!(
-            "SELECT pg_backend_pid()::bigint AS token, (SELECT {} FROM pg_locks WHERE locktype = 'advisory' \
-             AND pid = pg_backend_pid() AND objsubid = 1 AND (classid::bigint << 32 | objid::bigint) = {})",
+            "SELECT pg_backend_pid()::bigint AS token, (SELECT {} FROM pg_locks WHERE locktype = 'advisory' AND pid = \
+             pg_backend_pid() AND objsubid = 1 AND (classid::bigint << 32 | objid::bigint) = {})",
             open(&gate_of("$1")),
             gate_of("$1")
         ),
@@ -261,20 +260,21 @@ impl Dialect for Postgres {
         };
         let full_name = "quote_ident(n.nspname) || '.' || quote_ident(c.relname)";
         let namesakes = format!(
-            "pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
-             WHERE c.relname = lower('{name}') AND c.relkind IN ('r', 'p') AND c.relpersistence <> 't'"
+            "pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.relname = lower('{name}') AND c.relkind \
+             IN ('r', 'p') AND c.relpersistence <> 't'"
         );
         // The join returns a row even if the table is empty, because the client always needs `read_only`.
         let scan = |rows: &str| {
             format!(
-                "SELECT {MICROS}, convert_to(l.key, 'UTF8') AS key, version, record, {READ_ONLY} \
-                 FROM (VALUES (1)) one LEFT JOIN {rows} l ON starts_with(l.key, $1)"
+                "SELECT {MICROS}, convert_to(l.key, 'UTF8') AS key, version, record, {READ_ONLY} FROM (VALUES (1)) \
+                 one LEFT JOIN {rows} l ON starts_with(l.key, $1)"
             )
         };
         let scan_by_index = |conditions: &[&str]| {
             let rows = |condition| {
                 format!(
-                    "(SELECT key, version, record FROM {table} WHERE starts_with(key, $1) AND {condition} ORDER BY expires)"
+                    "(SELECT key, version, record FROM {table} WHERE starts_with(key, $1) AND {condition} ORDER BY \
+                     expires)"
                 )
             };
             let rows: Vec<_> = conditions.iter().map(rows).collect();
@@ -289,53 +289,54 @@ impl Dialect for Postgres {
         Statements {
             migrate: format!("{alone}; {create}"),
             create_only_table: format!(
-                "{alone}; DO $$ BEGIN IF EXISTS (SELECT FROM {namesakes} AND n.nspname <> {schema}) \
-                 THEN RAISE 'another schema has the table'; END IF; END $$; {create}"
+                "{alone}; DO $$ BEGIN IF EXISTS (SELECT FROM {namesakes} AND n.nspname <> {schema}) THEN RAISE \
+                 'another schema has the table'; END IF; END $$; {create}"
             ),
             create,
             schema_version: format!(
-                "SELECT CASE WHEN t IS NOT NULL THEN \
-                 coalesce(substring(obj_description(t, 'pg_class') FROM '^dlock schema ([0-9]{{1,9}})$')::bigint, 1) END AS version, \
-                 (SELECT {full_name} FROM {namesakes} AND c.oid = t) AS record, \
-                 (SELECT convert_to(min({full_name}), 'UTF8') FROM {namesakes} AND c.oid IS DISTINCT FROM t) AS key \
-                 FROM to_regclass('{table}') t"
+                "SELECT CASE WHEN t IS NOT NULL THEN coalesce(substring(obj_description(t, 'pg_class') FROM '^dlock \
+                 schema ([0-9]{{1,9}})$')::bigint, 1) END AS version, (SELECT {full_name} FROM {namesakes} AND c.oid \
+                 = t) AS record, (SELECT convert_to(min({full_name}), 'UTF8') FROM {namesakes} AND c.oid IS DISTINCT \
+                 FROM t) AS key FROM to_regclass('{table}') t"
             ),
             settings: format!(
-                "SELECT convert_to(name, 'UTF8') AS key, setting AS record FROM (SELECT name, setting FROM pg_settings \
-                 WHERE name IN ('fsync', 'synchronous_commit', 'synchronous_standby_names') \
-                 UNION ALL SELECT 'version', 'PostgreSQL ' || split_part(current_setting('server_version'), ' ', 1) \
-                 UNION ALL SELECT 'replicas', count(*)::text FROM pg_stat_replication \
-                 UNION ALL SELECT 'collation', collname::text \
-                 FROM pg_attribute JOIN pg_collation c ON c.oid = attcollation \
-                 WHERE attrelid = to_regclass('{table}') AND attname = 'key' \
-                 UNION ALL SELECT 'logged', relpersistence::text FROM pg_class WHERE oid = to_regclass('{table}')) settings"
+                "SELECT convert_to(name, 'UTF8') AS key, setting AS record FROM (SELECT name, setting FROM \
+                 pg_settings WHERE name IN ('fsync', 'synchronous_commit', 'synchronous_standby_names') UNION ALL \
+                 SELECT 'version', 'PostgreSQL ' || split_part(current_setting('server_version'), ' ', 1) UNION ALL \
+                 SELECT 'replicas', count(*)::text FROM pg_stat_replication UNION ALL SELECT 'collation', \
+                 collname::text FROM pg_attribute JOIN pg_collation c ON c.oid = attcollation WHERE attrelid = \
+                 to_regclass('{table}') AND attname = 'key' UNION ALL SELECT 'logged', relpersistence::text FROM \
+                 pg_class WHERE oid = to_regclass('{table}')) settings"
             ),
             read: format!(
-                "{FREQUENT}SELECT {MICROS}, version, record, {READ_ONLY} FROM (VALUES (1)) one LEFT JOIN {table} ON key = $1"
+                "{FREQUENT}SELECT {MICROS}, version, record, {READ_ONLY} FROM (VALUES (1)) one LEFT JOIN {table} ON \
+                 key = $1"
             ),
-            // The driver sends these settings when it logs in. A pooler has logged in before, and applies those that differ with `SET`.
-            session: "SELECT count(*) FILTER (WHERE name IN ('DateStyle', 'TimeZone') AND source = 'client' \
-                      OR name = 'application_name' AND source <> 'session') / 3 AS number, \
-                      count(*) FILTER (WHERE name = 'idle_session_timeout') AS version FROM pg_settings",
+            // The driver sends these settings when it logs in. A pooler has logged in before, and applies those that
+            // differ with `SET`.
+            session: "SELECT count(*) FILTER (WHERE name IN ('DateStyle', 'TimeZone') AND source = 'client' OR name = \
+                      'application_name' AND source <> 'session') / 3 AS number, count(*) FILTER (WHERE name = \
+                      'idle_session_timeout') AS version FROM pg_settings",
             // The second SELECT does not see the row that this statement inserts.
             insert: format!(
-                "{FREQUENT}WITH inserted AS (INSERT INTO {table} (version, record, holders, expires, last_token, key, changed) \
-                 VALUES ($1, $2, $3, {EXPIRES}, $5, $6, clock_timestamp()) ON CONFLICT (key) DO NOTHING \
-                 RETURNING {MICROS}, {COMMIT}) SELECT number, NULL::bigint AS version, NULL::text AS record FROM inserted \
-                 UNION ALL SELECT {MICROS}, version, record FROM {table} WHERE key = $6"
+                "{FREQUENT}WITH inserted AS (INSERT INTO {table} (version, record, holders, expires, last_token, key, \
+                 changed) VALUES ($1, $2, $3, {EXPIRES}, $5, $6, clock_timestamp()) ON CONFLICT (key) DO NOTHING \
+                 RETURNING {MICROS}, {COMMIT}) SELECT number, NULL::bigint AS version, NULL::text AS record FROM \
+                 inserted UNION ALL SELECT {MICROS}, version, record FROM {table} WHERE key = $6"
             ),
             update: update(table, "clock_timestamp()", "NULL::text"),
             gate: gate_statements(table),
             update_many: format!("{FREQUENT}{update_many} RETURNING {MICROS}, {COMMIT}"),
             // With the same order of keys, two such statements can't wait for each other.
             insert_many: format!(
-                "INSERT INTO {table} (key, version, record, holders, expires, last_token, changed) \
-                 SELECT c.name, c.next, c.record, c.holders, timestamptz 'epoch' + c.expires * interval '1 microsecond', c.last_token, \
-                 clock_timestamp() FROM {CHANGES} ORDER BY c.name COLLATE \"C\" ON CONFLICT (key) DO NOTHING RETURNING {MICROS}, {COMMIT}"
+                "INSERT INTO {table} (key, version, record, holders, expires, last_token, changed) SELECT c.name, \
+                 c.next, c.record, c.holders, timestamptz 'epoch' + c.expires * interval '1 microsecond', \
+                 c.last_token, clock_timestamp() FROM {CHANGES} ORDER BY c.name COLLATE \"C\" ON CONFLICT (key) DO \
+                 NOTHING RETURNING {MICROS}, {COMMIT}"
             ),
             read_many: format!(
-                "SELECT {MICROS}, convert_to(c.name, 'UTF8') AS key, l.version, l.record, {READ_ONLY} \
-                 FROM {CHANGES} LEFT JOIN {table} l ON l.key = c.name"
+                "SELECT {MICROS}, convert_to(c.name, 'UTF8') AS key, l.version, l.record, {READ_ONLY} FROM {CHANGES} \
+                 LEFT JOIN {table} l ON l.key = c.name"
             ),
             // With the upper bound, the planner expects few rows even if it has no statistics.
             scan_used: scan_by_index(&[
@@ -353,9 +354,8 @@ impl Dialect for Postgres {
             ),
             purge: format!("DELETE FROM {table} WHERE key = $1 AND version = $2"),
             purge_many: format!(
-                "DELETE FROM {table} l USING (SELECT c.* FROM {CHANGES} JOIN {table} l \
-                 ON l.key = c.name AND l.version = c.expected FOR UPDATE OF l SKIP LOCKED) c \
-                 WHERE l.key = c.name AND l.version = c.expected"
+                "DELETE FROM {table} l USING (SELECT c.* FROM {CHANGES} JOIN {table} l ON l.key = c.name AND \
+                 l.version = c.expected FOR UPDATE OF l SKIP LOCKED) c WHERE l.key = c.name AND l.version = c.expected"
             ),
         }
     }
@@ -404,8 +404,8 @@ impl SqlDatabase for Postgres {
             table.connections.has_sessions.store(false, Ordering::Relaxed);
             tracing::info!(
                 table = table.options.table,
-                "waiters poll every {POLL_INTERVAL:?}, because notifications don't arrive through a transaction pooler; with \
-                 pooler=true in the URL, the client connects without a test for one"
+                "waiters poll every {POLL_INTERVAL:?}, because notifications don't arrive through a transaction \
+                 pooler; with pooler=true in the URL, the client connects without a test for one"
             );
         }
         Ok(listener)

@@ -24,14 +24,15 @@ pub(crate) const TOO_MANY_ROWS: i64 = 100_000;
 
 const TIME_TO_BUILD: Duration = Duration::from_secs(3_600);
 
-/// How often the client asks what a build waits for. After the first interval, other clients can see the build, so it needs no claim.
+/// How often the client asks what a build waits for. After the first interval, other clients can see the build, so it
+/// needs no claim.
 const REPORT_EVERY: Duration = Duration::from_secs(2);
 
 /// The SQL for the index of one table.
 #[derive(Debug)]
 pub struct IndexStatements {
-    /// Returns a row if the table has the index, or is getting it. The number is 1 if the index is ready. The token is the id of the session
-    /// that builds it.
+    /// Returns a row if the table has the index, or is getting it. The number is 1 if the index is ready. The token is
+    /// the id of the session that builds it.
     pub find: String,
     /// Returns the number of rows of unused locks, up to `TOO_MANY_ROWS`.
     pub count_idle: String,
@@ -96,8 +97,8 @@ impl<'a, DB: SqlDatabase> Index<'a, DB> {
         self.ask(&self.sql.count_idle).await?.and_then(|row| row.number).ok_or_else(no_row)
     }
 
-    /// Adds the index if the table needs it, and returns the message for `dlock init`, which succeeds without the index too. The `summary`
-    /// about the table comes last, because the command then says that it is ready.
+    /// Adds the index if the table needs it, and returns the message for `dlock init`, which succeeds without the index
+    /// too. The `summary` about the table comes last, because the command then says that it is ready.
     pub(crate) async fn add(&self, summary: String) -> String {
         let cause =
             |error: Error| std::error::Error::source(&error).map_or_else(|| error.to_string(), ToString::to_string);
@@ -115,8 +116,8 @@ impl<'a, DB: SqlDatabase> Index<'a, DB> {
         let drop = self.sql.can_be_unfinished.then_some(&self.sql.drop);
         let statements: Vec<_> = drop.into_iter().chain(&self.sql.build).map(String::as_str).collect();
         format!(
-            "the index for listings is missing ({cause}); as the table's owner, run `dlock init` again, or run each of these lines on \
-             its own, outside a transaction:\n  {};\n{summary}",
+            "the index for listings is missing ({cause}); as the table's owner, run `dlock init` again, or run each \
+             of these lines on its own, outside a transaction:\n  {};\n{summary}",
             statements.join(";\n  ")
         )
     }
@@ -226,20 +227,23 @@ impl<'a, DB: SqlDatabase> Index<'a, DB> {
             State::Ready if idle >= FEW_ROWS => diagnosis.ok("index", "listings read only the locks in use"),
             State::Ready => {
                 let advice = format!(
-                    "the index for listings slows each write, and helps only from {MANY_ROWS} unused locks on; unless you expect that \
-                     many, run {drop}"
+                    "the index for listings slows each write, and helps only from {MANY_ROWS} unused locks on; unless \
+                     you expect that many, run {drop}"
                 );
                 diagnosis.ok("index", advice);
             }
             State::Building => diagnosis.unknown("index", BUILDING),
             State::Missing | State::Unfinished if idle >= MANY_ROWS => diagnosis.warn(
                 "index",
-                "`dlock ls` reads every row, because the index for listings is missing; the table's owner can add it with `dlock init` \
-                 while locks go on",
+                "`dlock ls` reads every row, because the index for listings is missing; the table's owner can add it \
+                 with `dlock init` while locks go on",
             ),
             State::Missing => diagnosis.ok("index", format!("listings need no index below {MANY_ROWS} unused locks")),
             State::Unfinished => {
-                diagnosis.warn("index", format!("an interrupted build has left an index that only slows writes; run {drop}"));
+                diagnosis.warn(
+                    "index",
+                    format!("an interrupted build has left an index that only slows writes; run {drop}"),
+                );
             }
         }
         let rows =

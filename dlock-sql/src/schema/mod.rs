@@ -7,8 +7,8 @@ use crate::statements::reply::Row;
 use dlock_core::{Error, ErrorKind, Result};
 use std::cmp::Ordering;
 
-/// The oldest schema that a client must know. A migration that earlier clients can ignore keeps this number (docs/COMPATIBILITY.md).
-/// Version 1 had no `expires` or `last_token` column, no fence table and no table comment.
+/// The oldest schema that a client must know. A migration that earlier clients can ignore keeps this number
+/// (docs/COMPATIBILITY.md). Version 1 had no `expires` or `last_token` column, no fence table and no table comment.
 pub(crate) const VERSION: i64 = 2;
 
 /// What the database knows about the lock table.
@@ -18,8 +18,8 @@ pub(crate) struct Found {
     pub(crate) version: i64,
     /// The table's name with its PostgreSQL schema.
     pub(crate) full_name: Option<String>,
-    /// A table of the same name in another PostgreSQL schema. The default `search_path` begins with the user's own schema, so two users
-    /// can mean two tables by one name.
+    /// A table of the same name in another PostgreSQL schema. The default `search_path` begins with the user's own
+    /// schema, so two users can mean two tables by one name.
     namesake: Option<String>,
 }
 
@@ -34,8 +34,9 @@ impl Found {
     pub(crate) fn refuse_second_table(&self) -> Result<()> {
         match &self.namesake {
             Some(other) if self.version == 0 => Err(Error::invalid_config(format!(
-                "the database has the table {other}, which this client does not look for or may not see, and a second table would not \
-                 exclude its clients; add table={other} to the URL, or name another schema in table= to keep the locks apart"
+                "the database has the table {other}, which this client does not look for or may not see, and a second \
+                 table would not exclude its clients; add table={other} to the URL, or name another schema in table= \
+                 to keep the locks apart"
             ))),
             _ => Ok(()),
         }
@@ -45,7 +46,8 @@ impl Found {
     pub(crate) fn second_table(&self) -> Option<String> {
         let (own, other) = self.full_name.as_ref().zip(self.namesake.as_ref())?;
         Some(format!(
-            "this client uses {own}, and does not exclude the clients of {other}; name one of them with table= in all URLs"
+            "this client uses {own}, and does not exclude the clients of {other}; name one of them with table= in all \
+             URLs"
         ))
     }
 }

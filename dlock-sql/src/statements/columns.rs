@@ -1,4 +1,5 @@
-//! The columns that repeat parts of the record: the holders, the expiry time and the last token. No grant relies on them.
+//! The columns that repeat parts of the record: the holders, the expiry time and the last token. No grant relies on
+//! them.
 
 use super::Arg;
 use dlock_core::record::Record;

@@ -13,14 +13,15 @@ use std::time::Duration;
 /// The maximum number of rows in a reply to [`Statements::unused`].
 pub(crate) const PAGE: usize = 200;
 
-/// Follows a note's name in the column `key`. No lock key has a control character, and all releases skip a row that has one.
+/// Follows a note's name in the column `key`. No lock key has a control character, and all releases skip a row that has
+/// one.
 pub(crate) const NOTE_MARK: &str = "\u{1f}note";
 
 /// True unless the record is idle. It also holds for records that dlock can't read, so that a listing reports them.
 pub(crate) const NOT_IDLE: &str = r#"(record NOT LIKE '{"v":1,"last_token":%}' OR record LIKE '%]}')"#;
 
-/// The statements for one lock table. The arguments of `insert` are: new version, record, holders, expiry, last token, key.
-/// `update` also takes the expected version, and a JSON array of the channels to notify, each with its text.
+/// The statements for one lock table. The arguments of `insert` are: new version, record, holders, expiry, last token,
+/// key. `update` also takes the expected version, and a JSON array of the channels to notify, each with its text.
 #[derive(Debug)]
 pub struct Statements {
     /// Creates the tables. Error messages show this SQL to the user.
@@ -31,40 +32,43 @@ pub struct Statements {
     pub create_only_table: String,
     /// Returns one row per setting that `dlock doctor` judges.
     pub settings: String,
-    /// Returns the table's schema version, if the table exists. In PostgreSQL, the record is the table's full name, and the key is the full
-    /// name of a table with the same name in another schema.
+    /// Returns the table's schema version, if the table exists. In PostgreSQL, the record is the table's full name,
+    /// and the key is the full name of a table with the same name in another schema.
     pub schema_version: String,
     /// Returns one row, even if the lock does not exist. Argument: key.
     pub read: String,
-    /// Returns the number 1 if the session is as dlock likes it: in PostgreSQL without signs of a pooler, in MySQL with `autocommit`. Returns
-    /// the version 1 if the server can have gates, and the token 1 if replicas repeat the text of each statement.
+    /// Returns the number 1 if the session is as dlock likes it: in PostgreSQL without signs of a pooler, in MySQL
+    /// with `autocommit`. Returns the version 1 if the server can have gates, and the token 1 if replicas repeat
+    /// the text of each statement.
     pub session: &'static str,
     /// Inserts a row. If the key already has a row, returns that row.
     pub insert: String,
     /// Updates a row. If the row had another version when the statement began, returns that row.
     pub update: String,
-    /// Updates many locks, but skips rows that other transactions have locked. Argument: a JSON array with one object per lock.
+    /// Updates many locks, but skips rows that other transactions have locked. Argument: a JSON array with one object
+    /// per lock.
     pub update_many: String,
-    /// Inserts many rows. If a key already has a row, the statement skips that key or inserts nothing. Takes the same argument as
-    /// `update_many`.
+    /// Inserts many rows. If a key already has a row, the statement skips that key or inserts nothing. Takes the same
+    /// argument as `update_many`.
     pub insert_many: String,
     /// Returns one row for each key in the argument, which is the same as that of `update_many`.
     pub read_many: String,
-    /// Returns the locks whose keys begin with the argument. If no lock matches, returns one row in which the lock's columns are
-    /// NULL.
+    /// Returns the locks whose keys begin with the argument. If no lock matches, returns one row in which the lock's
+    /// columns are NULL.
     pub scan: String,
-    /// Like `scan`, but only the rows in use, in a form that the index serves. The second argument says for how many seconds after its
-    /// expiry a lease counts.
+    /// Like `scan`, but only the rows in use, in a form that the index serves. The second argument says for how many
+    /// seconds after its expiry a lease counts.
     pub scan_used: String,
     /// Like `scan`, but the index serves it, and it may leave out rows that are not notes.
     pub scan_notes: String,
     pub index: IndexStatements,
-    /// Returns the rows that have been idle for a given number of seconds, ordered by key. Arguments: the last key of the
-    /// previous page, and the minimum idle time in seconds.
+    /// Returns the rows that have been idle for a given number of seconds, ordered by key. Arguments: the last key of
+    /// the previous page, and the minimum idle time in seconds.
     pub unused: String,
     /// Deletes a row that still has a version. Each write changes the version. Arguments: key, version.
     pub purge: String,
-    /// Like `purge` for many rows, but skips those that other transactions have locked. Takes the same argument as `update_many`.
+    /// Like `purge` for many rows, but skips those that other transactions have locked. Takes the same argument as
+    /// `update_many`.
     pub purge_many: String,
     pub gate: GateStatements,
 }
@@ -72,18 +76,19 @@ pub struct Statements {
 /// The statements for the gates. The server ends a session that has a gate and stays idle for a second (rule G3).
 #[derive(Debug)]
 pub struct GateStatements {
-    /// Takes the key's gate if it is free, and then carries out `Take::apply`. The last row is the record afterwards, with the session's
-    /// id as its token if the session has the gate.
+    /// Takes the key's gate if it is free, and then carries out `Take::apply`. The last row is the record afterwards,
+    /// with the session's id as its token if the session has the gate.
     ///
-    /// Arguments: new version, the first of `Take::texts`, holders, expiry, number of further tokens, key, the second text, `Take::sent`,
-    /// and the longest wait in milliseconds.
+    /// Arguments: new version, the first of `Take::texts`, holders, expiry, number of further tokens, key, the second
+    /// text, `Take::sent`, and the longest wait in milliseconds.
     pub look: String,
     /// Like `look`, but waits for the gate.
     pub wait: String,
     /// Like `look`, but only tests the gate. The row has a token if the gate is open.
     pub take: String,
-    /// Like `take` for up to `MAX_TAKES` keys, with one row for each. It skips rows that other transactions have locked, and inserts in the order
-    /// of the keys, so two such statements can't wait for each other. Argument: a JSON array with one object per take.
+    /// Like `take` for up to `MAX_TAKES` keys, with one row for each. It skips rows that other transactions have
+    /// locked, and inserts in the order of the keys, so two such statements can't wait for each other. Argument: a
+    /// JSON array with one object per take.
     pub take_many: String,
     /// Waits until no other transaction has locked the row. It has the arguments of `look`.
     pub await_row: String,
@@ -93,7 +98,8 @@ pub struct GateStatements {
     pub update_and_open: String,
     /// The same for a record that becomes idle, without a flush where the database allows that.
     pub update_and_open_unflushed: String,
-    /// Opens the session's gate. On PostgreSQL, each statement that does so returns the session's id as the token. Argument: key.
+    /// Opens the session's gate. On PostgreSQL, each statement that does so returns the session's id as the token.
+    /// Argument: key.
     pub open: String,
 }
 

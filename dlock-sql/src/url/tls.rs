@@ -17,7 +17,8 @@ pub(crate) enum Mode {
 
 pub(crate) struct Tls {
     pub(crate) mode: Mode,
-    /// The authorities as PEM. The driver trusts the system's in addition. If it is empty, the driver still ignores `PGSSLROOTCERT`.
+    /// The authorities as PEM. The driver trusts the system's in addition. If it is empty, the driver still ignores
+    /// `PGSSLROOTCERT`.
     pub(crate) ca: Vec<u8>,
     /// The client's certificate and key as PEM.
     pub(crate) identity: Option<(String, String)>,
@@ -67,7 +68,8 @@ impl Tls {
             ca = cert.take();
             asked = asked.or(Some(Mode::Require));
         }
-        // libpq also finds an authority in the home folder. dlock's own `tls=require` never checks the server with that file.
+        // libpq also finds an authority in the home folder. dlock's own `tls=require` never checks the server with that
+        // file.
         if asked == Some(Mode::Require) && url.param("tls").is_none() {
             ca = ca.or_else(|| in_home(variables, ".postgresql/root.crt"));
         }
@@ -130,7 +132,8 @@ fn is_authority(file: &str) -> bool {
 
 /// Without the feature `ring`, the driver has TLS only if the application has chosen a library for it.
 fn check_driver(mode: Mode) -> Result<()> {
-    const ERROR: &str = "sqlx 0.9 was built without TLS; enable one of its features, such as tls-rustls-aws-lc-rs, or write tls=disable";
+    const ERROR: &str = "sqlx 0.9 was built without TLS; enable one of its features, such as tls-rustls-aws-lc-rs, or \
+                         write tls=disable";
     if !sqlx_core::net::tls::available() {
         if mode > Mode::Prefer {
             return Err(Error::invalid_config(ERROR));
@@ -139,13 +142,15 @@ fn check_driver(mode: Mode) -> Result<()> {
     } else if mode == Mode::VerifyCa
         && let Ok(provider) = crypto_provider()
     {
-        // In this mode, the driver uses the default provider of rustls, which panics if a program links several and has chosen none.
+        // In this mode, the driver uses the default provider of rustls, which panics if a program links several and has
+        // chosen none.
         let _ = (*provider).clone().install_default();
     }
     Ok(())
 }
 
-/// Channel binding keeps a man in the middle out. So does a check of the server's certificate. Returns whether that check must be added.
+/// Channel binding keeps a man in the middle out. So does a check of the server's certificate. Returns whether that
+/// check must be added.
 fn needs_channel_binding(setting: Option<String>, mode: Mode) -> Result<bool> {
     match (setting.as_deref(), mode) {
         (None | Some("disable" | "prefer"), _) => Ok(false),

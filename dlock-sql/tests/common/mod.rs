@@ -1,7 +1,7 @@
 //! A database server, and clients for it.
 //!
-//! In MySQL, the column name `key` needs quotes, because it is a reserved word. The tests write `dlock_locks.key` instead, which
-//! needs no quotes.
+//! In MySQL, the column name `key` needs quotes, because it is a reserved word. The tests write `dlock_locks.key`
+//! instead, which needs no quotes.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used, reason = "each test file uses its part")]
 
 use dlock_core::{LockBackend, Locks, Registry, Result};

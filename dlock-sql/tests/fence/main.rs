@@ -78,9 +78,9 @@ async fn late_writes_are_refused(server: &Server) {
     }
 }
 
-/// Two lock holders each add 1 to an account balance. The first holder writes after the second holder's read. Returns the
-/// final balance and the number of accepted writes. This is a macro because `sqlx` has no common type for the queries of two
-/// databases.
+/// Two lock holders each add 1 to an account balance. The first holder writes after the second holder's read. Returns
+/// the final balance and the number of accepted writes. This is a macro because `sqlx` has no common type for the
+/// queries of two databases.
 macro_rules! add_twice {
     ($pool:expr, $with_fenced_reads:expr) => {{
         let pool = &$pool;

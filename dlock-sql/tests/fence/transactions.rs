@@ -161,7 +161,8 @@ async fn fence_decides_as_a_gate_does<DB: SqlDatabase>(server: &Server, pool: &P
             true => fence::admit_shared(&mut transaction, resource, token).await,
             false => fence::admit(&mut transaction, resource, token).await,
         };
-        // A gate remembers a refused writer, but a transaction is rolled back. The refusal of token 0 shows which token a writer needs.
+        // A gate remembers a refused writer, but a transaction is rolled back. The refusal of token 0 shows which token
+        // a writer needs.
         let expected = match is_shared {
             true => gate.admit_shared(token).is_ok(),
             false => {

@@ -15,8 +15,8 @@ use std::time::Duration;
 /// The variable that gives worker processes the server's URL.
 const URL: &str = "DLOCK_SQL_TEST_SERVER";
 
-/// The suite can inject all of these faults on PostgreSQL, and all except `Twice` on MariaDB. Through a pooler, it can inject only
-/// the entries from `Restart` to `RecordStore`. `Database::faults` relies on the order of this list.
+/// The suite can inject all of these faults on PostgreSQL, and all except `Twice` on MariaDB. Through a pooler, it can
+/// inject only the entries from `Restart` to `RecordStore`. `Database::faults` relies on the order of this list.
 const FAULTS: [Fault; 11] = [
     Fault::Restart,
     Fault::LoseData,
@@ -120,8 +120,8 @@ impl Harness for Database {
     async fn leftovers(&self, prefix: &str) -> Result<usize> {
         // Rows for unused locks are deliberately kept.
         let count = self.sql(&format!(
-            "SELECT count(*) FROM dlock_locks WHERE left(dlock_locks.key, length('{prefix}')) = '{prefix}' \
-             AND (record LIKE '%\"holders\"%' OR record LIKE '%\"queue\"%')"
+            "SELECT count(*) FROM dlock_locks WHERE left(dlock_locks.key, length('{prefix}')) = '{prefix}' AND \
+             (record LIKE '%\"holders\"%' OR record LIKE '%\"queue\"%')"
         ));
         Ok(count.parse().unwrap())
     }

@@ -37,8 +37,8 @@ async fn renewed_lease_excludes_others(lease: &Arc<dyn Lease>, other: &Arc<dyn L
     }
 }
 
-/// Keeps trying to acquire the lock. Every attempt must fail until `lease` has expired. Returns the new lease, and the delay between
-/// the old lease's deadline and the acquisition.
+/// Keeps trying to acquire the lock. Every attempt must fail until `lease` has expired. Returns the new lease, and the
+/// delay between the old lease's deadline and the acquisition.
 async fn acquire_after_expiry(lease: &Arc<dyn Lease>, other: &Arc<dyn LockBackend>) -> (Arc<dyn Lease>, Duration) {
     let clock = Clock::system();
     loop {
@@ -68,7 +68,8 @@ async fn large_jumps(server: &Server, server_clock: &FakeClock) {
         server_clock.set(after);
         let what = format!("from {before} s to {after} s");
         before = after;
-        // Both clients notice that the clock has changed. They stop trusting expiry times, and instead watch for the holder's renewals.
+        // Both clients notice that the clock has changed. They stop trusting expiry times, and instead watch for the
+        // holder's renewals.
         renewed_lease_excludes_others(&lease, &two, &what).await;
         let (next, late) = acquire_after_expiry(&lease, &two).await;
         println!("{what}: acquired {late:?} after the deadline");
@@ -85,8 +86,8 @@ async fn large_jumps(server: &Server, server_clock: &FakeClock) {
     release(&lease).await;
 }
 
-/// A client can't detect a clock change that happened before it connected. If the change was smaller than `clock_margin`, mutual
-/// exclusion still holds.
+/// A client can't detect a clock change that happened before it connected. If the change was smaller than
+/// `clock_margin`, mutual exclusion still holds.
 async fn jumps_within_the_margin(server: &Server, server_clock: &FakeClock) {
     let url = format!("{}?create=true&clock_margin=5s", server.url());
     let one = connect(&url).await;

@@ -106,8 +106,8 @@ async fn a_broken_connection_for_notifications_is_replaced() {
         let took = hand_over(&one, &two, || {}).await;
         assert!(took < Duration::from_secs(3), "[delay] the hand-over took {took:?}");
     }
-    // The connections break before each release, so the notifications are lost. After reconnecting, the waiter reads the lock
-    // again.
+    // The connections break before each release, so the notifications are lost. After reconnecting, the waiter reads
+    // the lock again.
     for _ in 0..5 {
         let took = hand_over(&one, &two, || drop(cut())).await;
         assert!(took < Duration::from_secs(4), "[delay] the hand-over took {took:?}");
@@ -232,13 +232,14 @@ async fn first_call_succeeds_after_the_server_has_closed_the_idle_connection() {
     use futures_util::TryStreamExt;
     for server in Server::both() {
         let locks = connect(&format!("{}?create=true&pooler=true", server.url())).await.unwrap();
-        let close = || {
-            match server {
-            Server::Postgres(_) => server.sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'dlock'"),
+        let close = || match server {
+            Server::Postgres(_) => {
+                server.sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'dlock'")
+            }
             Server::MariaDb(_) => server.sql(&server.sql(
-                "SELECT CONCAT('KILL ', id, ';') FROM information_schema.processlist WHERE db = 'test' AND command = 'Sleep'",
+                "SELECT CONCAT('KILL ', id, ';') FROM information_schema.processlist WHERE db = 'test' AND command = \
+                 'Sleep'",
             )),
-        }
         };
         locks.inspect("k").await.unwrap();
         close();

@@ -134,7 +134,10 @@ async fn init_adds_the_index_and_listings_then_read_only_what_is_in_use() {
         locks.close().await.unwrap();
         server.sql("CREATE USER worker; GRANT SELECT, INSERT, UPDATE ON dlock_locks TO worker");
         if let Server::Postgres(_) = server {
-            server.sql("ALTER TABLE dlock_locks ENABLE ROW LEVEL SECURITY; CREATE POLICY own ON dlock_locks USING (key LIKE 'a/%')");
+            server.sql(
+                "ALTER TABLE dlock_locks ENABLE ROW LEVEL SECURITY; CREATE POLICY own ON dlock_locks USING (key LIKE \
+                 'a/%')",
+            );
         }
         let worker = patient(&server.url_as("worker"));
         let cost_of_listings = async |url: &str| {
@@ -215,9 +218,9 @@ async fn different_keys_never_conflict_if_serializable_is_the_default() {
     add_released_index(&server);
     // The pause stands for a slow commit.
     server.sql(
-        "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_sleep(0.002); \
-         ASSERT current_setting('transaction_isolation') = 'read committed'; RETURN NULL; END $$; \
-         CREATE TRIGGER slow AFTER INSERT OR UPDATE ON dlock_locks EXECUTE FUNCTION slow()",
+        "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_sleep(0.002); ASSERT \
+         current_setting('transaction_isolation') = 'read committed'; RETURN NULL; END $$; CREATE TRIGGER slow AFTER \
+         INSERT OR UPDATE ON dlock_locks EXECUTE FUNCTION slow()",
     );
     let client = async |number: usize| {
         let url = format!("{}&pooler={}", patient(&server.url()), number % 3 == 1);

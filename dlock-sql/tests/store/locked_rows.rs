@@ -18,7 +18,8 @@ fn statements(server: &Server) -> usize {
     let count = server.sql(match server {
         Server::Postgres(_) => "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'",
         Server::MariaDb(_) => {
-            "SELECT COUNT(*) FROM information_schema.processlist WHERE info LIKE '%dlock_locks%' AND id <> CONNECTION_ID()"
+            "SELECT COUNT(*) FROM information_schema.processlist WHERE info LIKE '%dlock_locks%' AND id <> \
+             CONNECTION_ID()"
         }
     });
     count.parse().unwrap()

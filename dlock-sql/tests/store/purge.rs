@@ -186,8 +186,8 @@ async fn notes_keep_their_layout_and_need_only_the_rights_of_their_prefix() {
     note_is_a_marked_row_that_stays::<sqlx::Postgres>(&postgres).await;
     note_is_a_marked_row_that_stays::<sqlx::MySql>(&maria).await;
     postgres.sql(
-        "CREATE ROLE team LOGIN; GRANT SELECT, INSERT, UPDATE ON dlock_locks TO team; \
-         ALTER TABLE dlock_locks ENABLE ROW LEVEL SECURITY; CREATE POLICY own ON dlock_locks USING (key LIKE 'team/%')",
+        "CREATE ROLE team LOGIN; GRANT SELECT, INSERT, UPDATE ON dlock_locks TO team; ALTER TABLE dlock_locks ENABLE \
+         ROW LEVEL SECURITY; CREATE POLICY own ON dlock_locks USING (key LIKE 'team/%')",
     );
     let store = PostgresStore::connect(&postgres.url_as("team").parse().unwrap()).await.unwrap();
     let notes = store.notes().unwrap();

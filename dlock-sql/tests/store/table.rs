@@ -51,13 +51,13 @@ async fn few_privileges_are_enough() {
         drop(connect(&format!("{}?create=true", server.url())).await.unwrap());
     }
     postgres.sql(
-        "CREATE ROLE worker LOGIN; GRANT SELECT, INSERT, UPDATE ON dlock_locks TO worker; \
-         CREATE ROLE reader LOGIN; GRANT SELECT ON dlock_locks TO reader; CREATE ROLE stranger LOGIN",
+        "CREATE ROLE worker LOGIN; GRANT SELECT, INSERT, UPDATE ON dlock_locks TO worker; CREATE ROLE reader LOGIN; \
+         GRANT SELECT ON dlock_locks TO reader; CREATE ROLE stranger LOGIN",
     );
     maria.sql(
-        "CREATE USER worker; GRANT SELECT, INSERT, UPDATE ON test.dlock_locks TO worker; \
-         CREATE USER reader; GRANT SELECT ON test.dlock_locks TO reader; \
-         CREATE USER stranger; CREATE DATABASE other; GRANT ALL ON other.* TO stranger",
+        "CREATE USER worker; GRANT SELECT, INSERT, UPDATE ON test.dlock_locks TO worker; CREATE USER reader; GRANT \
+         SELECT ON test.dlock_locks TO reader; CREATE USER stranger; CREATE DATABASE other; GRANT ALL ON other.* TO \
+         stranger",
     );
     for server in [&postgres, &maria] {
         let worker = connect(&format!("{}?create=true", server.url_as("worker"))).await.unwrap();
@@ -79,8 +79,8 @@ async fn few_privileges_are_enough() {
 async fn the_table_shows_holders_to_people() {
     let [postgres, maria] = Server::both();
     let in_postgres = "SELECT key, holders, last_token, expires - now() BETWEEN '15 s' AND '30 s' FROM dlock_locks";
-    let in_maria = "SELECT CONCAT_WS('|', `key`, holders, last_token, \
-                    TIMESTAMPDIFF(SECOND, UTC_TIMESTAMP(6), expires) BETWEEN 15 AND 30) FROM dlock_locks";
+    let in_maria = "SELECT CONCAT_WS('|', `key`, holders, last_token, TIMESTAMPDIFF(SECOND, UTC_TIMESTAMP(6), \
+                    expires) BETWEEN 15 AND 30) FROM dlock_locks";
     for (server, sql, yes) in [(postgres, in_postgres, "t"), (maria, in_maria, "1")] {
         let locks = connect(&format!("{}?create=true", server.url())).await.unwrap();
         let guard = locks.lock("jobs/7").label("the nightly job").acquire().await.unwrap();
@@ -94,9 +94,10 @@ async fn the_table_shows_holders_to_people() {
 
 /// The SQL that created the tables of schema version 1.
 const POSTGRES_1: &str = "CREATE TABLE dlock_locks (key text COLLATE \"C\" PRIMARY KEY, version bigint NOT NULL, \
-                          record text NOT NULL, holders text NOT NULL, changed timestamptz NOT NULL) WITH (fillfactor = 50)";
-const MARIA_1: &str = "CREATE TABLE dlock_locks (`key` varbinary(255) PRIMARY KEY, version bigint NOT NULL, \
-                       record mediumtext CHARACTER SET utf8mb4 NOT NULL, holders text CHARACTER SET utf8mb4 NOT NULL, \
+                          record text NOT NULL, holders text NOT NULL, changed timestamptz NOT NULL) WITH (fillfactor \
+                          = 50)";
+const MARIA_1: &str = "CREATE TABLE dlock_locks (`key` varbinary(255) PRIMARY KEY, version bigint NOT NULL, record \
+                       mediumtext CHARACTER SET utf8mb4 NOT NULL, holders text CHARACTER SET utf8mb4 NOT NULL, \
                        changed datetime(6) NOT NULL) ENGINE = InnoDB";
 
 #[tokio::test]
@@ -108,9 +109,9 @@ async fn older_tables_are_updated_and_newer_ones_are_left_alone() {
     for (server, create, newer) in [(postgres, POSTGRES_1, newer_postgres), (maria, MARIA_1, newer_maria)] {
         server.sql(create);
         server.sql(
-            "INSERT INTO dlock_locks VALUES \
-             ('old', 5, '{\"v\":1,\"last_token\":9000000000000000,\"last_exclusive\":7}', '', now()), \
-             ('broken', 6, '{ no record', '', now())",
+            "INSERT INTO dlock_locks VALUES ('old', 5, \
+             '{\"v\":1,\"last_token\":9000000000000000,\"last_exclusive\":7}', '', now()), ('broken', 6, '{ no \
+             record', '', now())",
         );
         let url = server.url();
         let error = connect(&url).await.unwrap_err();

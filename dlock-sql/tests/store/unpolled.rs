@@ -6,8 +6,8 @@ use std::time::Duration;
 
 const TTL: Duration = Duration::from_secs(3);
 
-/// Starts ten acquisitions, and polls each one only once. They must not occupy all three connections, because the held lock needs one
-/// for its renewals.
+/// Starts ten acquisitions, and polls each one only once. They must not occupy all three connections, because the held
+/// lock needs one for its renewals.
 async fn unpolled_futures_occupy_no_connection(server: Server) {
     let locks = connect(&format!("{}?create=true&pool=3", server.url())).await.unwrap();
     let guard = locks.lock("held").ttl(TTL).acquire().await.unwrap();

@@ -1,4 +1,5 @@
-//! Tests that dlock and kazoo's `Lock` never hold the same lock at the same time, and that dlock recognises Curator's locks.
+//! Tests that dlock and kazoo's `Lock` never hold the same lock at the same time, and that dlock recognises Curator's
+//! locks.
 #![allow(clippy::unwrap_used)]
 
 use crate::support::{client, raw};
@@ -10,13 +11,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use zookeeper_client::{Acls, Client, CreateMode};
 
-/// Returns a Python program that runs `body`. `body` can use the kazoo client `zk` and the function `lock(name)`. `lock` returns a kazoo
-/// lock that also waits for dlock's nodes.
+/// Returns a Python program that runs `body`. `body` can use the kazoo client `zk` and the function `lock(name)`.
+/// `lock` returns a kazoo lock that also waits for dlock's nodes.
 fn program(server: &ZooKeeperServer, body: &str) -> Command {
     let start = format!(
-        "import time\nfrom kazoo.client import KazooClient\nfrom kazoo.exceptions import LockTimeout\n\
-         zk = KazooClient('127.0.0.1:{}')\nzk.start()\n\
-         def lock(name): return zk.Lock('/dlock/' + name, 'kazoo', extra_lock_patterns=['-lock-'])\n{body}",
+        "import time\nfrom kazoo.client import KazooClient\nfrom kazoo.exceptions import LockTimeout\nzk = \
+         KazooClient('127.0.0.1:{}')\nzk.start()\ndef lock(name): return zk.Lock('/dlock/' + name, 'kazoo', \
+         extra_lock_patterns=['-lock-'])\n{body}",
         server.port()
     );
     let mut command = Command::new(python());
@@ -31,7 +32,8 @@ async fn kazoo(server: &ZooKeeperServer, body: &str) -> String {
     String::from_utf8(output.stdout).unwrap().trim().to_owned()
 }
 
-/// Creates a lock's folder as a persistent node. dlock would create a container, which the server may delete whenever it is empty.
+/// Creates a lock's folder as a persistent node. dlock would create a container, which the server may delete whenever
+/// it is empty.
 async fn create_lasting_folder(raw: &Client, name: &str) {
     raw.mkdir(&format!("/dlock/{name}"), &CreateMode::Persistent.with_acls(Acls::anyone_all())).await.unwrap();
 }

@@ -1,5 +1,6 @@
-//! A web service with a lock per account, fencing in PostgreSQL, a scheduled job, a leader, metrics, tracing and a clean shutdown.
-//! Any number of copies may run. If `DLOCK_URL` names the same database, the locks share the service's pool.
+//! A web service with a lock per account, fencing in PostgreSQL, a scheduled job, a leader, metrics, tracing and a
+//! clean shutdown. Any number of copies may run. If `DLOCK_URL` names the same database, the locks share the service's
+//! pool.
 //!
 //! ```sh
 //! export DATABASE_URL=postgres://app@localhost/shop DLOCK_URL=redis://localhost

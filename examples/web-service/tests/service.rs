@@ -80,9 +80,9 @@ fn deposits_add_up_a_stuck_request_is_reported_and_a_shutdown_waits_for_it() {
 
     // Each write now waits until the table `go` has a row.
     postgres.sql(
-        "CREATE TABLE go (); CREATE FUNCTION stall() RETURNS trigger LANGUAGE plpgsql AS \
-         $$ BEGIN WHILE NOT EXISTS (SELECT FROM go) LOOP PERFORM pg_sleep(0.05); END LOOP; RETURN NEW; END $$; \
-         CREATE TRIGGER stall BEFORE INSERT ON accounts FOR EACH ROW EXECUTE FUNCTION stall()",
+        "CREATE TABLE go (); CREATE FUNCTION stall() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN WHILE NOT EXISTS \
+         (SELECT FROM go) LOOP PERFORM pg_sleep(0.05); END LOOP; RETURN NEW; END $$; CREATE TRIGGER stall BEFORE \
+         INSERT ON accounts FOR EACH ROW EXECUTE FUNCTION stall()",
     );
     let port = service.port;
     let stuck = std::thread::spawn(move || deposit(port, 8));

@@ -6,7 +6,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 type Idle = Arc<Mutex<Vec<Arc<dyn Client>>>>;
 
-/// Wraps a lock implementation so that no two tasks use the same client at the same time. Every hand-over then goes through the store.
+/// Wraps a lock implementation so that no two tasks use the same client at the same time. Every hand-over then goes
+/// through the store.
 #[derive(Clone)]
 pub struct ClientPerTask {
     subject: Arc<dyn Subject>,

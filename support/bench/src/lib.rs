@@ -1,9 +1,10 @@
-//! Benchmarks for distributed locks: workloads, measurements and reports. This crate serves `dlock bench` and `cargo xtask bench`;
-//! programs that use locks don't need it.
+//! Benchmarks for distributed locks: workloads, measurements and reports. This crate serves `dlock bench` and `cargo
+//! xtask bench`; programs that use locks don't need it.
 //!
-//! The benchmark measures several [`Subject`]s, which are lock libraries or the stores' own clients. In each round, it measures every
-//! lock implementation in turn. Absolute rates depend on the machine, so the most important result is the *ratio* to a baseline measured in
-//! the same round. All rates and latencies are calculated from [`Sample`]s. Each sample contains the timings of one acquisition.
+//! The benchmark measures several [`Subject`]s, which are lock libraries or the stores' own clients. In each round, it
+//! measures every lock implementation in turn. Absolute rates depend on the machine, so the most important result is
+//! the *ratio* to a baseline measured in the same round. All rates and latencies are calculated from [`Sample`]s. Each
+//! sample contains the timings of one acquisition.
 //!
 //! Further clients, and the dlock of another checkout, run as separate processes. The benchmark controls them through
 //! the [`protocol`].

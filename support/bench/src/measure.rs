@@ -45,8 +45,8 @@ struct SubjectRun<'a> {
     requests: Option<f64>,
 }
 
-/// Measures a workload. The lock implementations take turns in each round, and the first round is a warm-up. `on_progress`
-/// receives a description of each step.
+/// Measures a workload. The lock implementations take turns in each round, and the first round is a warm-up.
+/// `on_progress` receives a description of each step.
 pub async fn measure(
     specs: &[SubjectSpec],
     workload: &Workload,
@@ -189,7 +189,8 @@ impl SubjectRun<'_> {
     }
 }
 
-/// Acquires `count` locks in a separate process, and holds them for `idle`. Reports CPU time, memory use and the number of requests.
+/// Acquires `count` locks in a separate process, and holds them for `idle`. Reports CPU time, memory use and the number
+/// of requests.
 ///
 /// # Errors
 /// Fails if the locks can't be acquired.
@@ -226,8 +227,8 @@ pub async fn measure_held_leases(
     Ok(description)
 }
 
-/// Measures how long a waiting client takes to get the lock after its holder is killed. Repeats the measurement `tries` times, and returns
-/// the results in nanoseconds.
+/// Measures how long a waiting client takes to get the lock after its holder is killed. Repeats the measurement `tries`
+/// times, and returns the results in nanoseconds.
 ///
 /// # Errors
 /// Fails if a lock can't be acquired.

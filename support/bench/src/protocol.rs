@@ -1,8 +1,8 @@
-//! The protocol between the benchmark and the processes that it measures. Messages are JSON objects, one per line, sent over standard input
-//! and output.
+//! The protocol between the benchmark and the processes that it measures. Messages are JSON objects, one per line, sent
+//! over standard input and output.
 //!
-//! A process prints `{}` when its client is connected. The process then answers each [`Request`] with a [`Response`], and exits
-//! when its standard input ends. Times are `CLOCK_MONOTONIC` readings in nanoseconds.
+//! A process prints `{}` when its client is connected. The process then answers each [`Request`] with a [`Response`],
+//! and exits when its standard input ends. Times are `CLOCK_MONOTONIC` readings in nanoseconds.
 //!
 //! The names in the JSON objects must not change, because `cargo xtask bench --against` also measures older commits.
 

@@ -34,8 +34,9 @@ pub struct Row {
     pub workload: String,
     /// The number of tasks in all processes.
     pub tasks: u32,
-    /// Whether the tasks compete for the same lock. If so, `rate` is the hand-over rate, and `times` contains the waiting times,
-    /// or the idle times: see [`Workload::measures_idle_time`](crate::Workload::measures_idle_time).
+    /// Whether the tasks compete for the same lock. If so, `rate` is the hand-over rate, and `times` contains the
+    /// waiting times, or the idle times: see
+    /// [`Workload::measures_idle_time`](crate::Workload::measures_idle_time).
     pub contended: bool,
     /// The name of the lock implementation.
     pub subject: String,
@@ -67,7 +68,8 @@ pub struct BetweenProcesses {
     pub crossed: f64,
     /// The minimum and maximum number of acquisitions per process, over all rounds.
     pub served: (u64, u64),
-    /// The longest time that a task may wait, in nanoseconds: see [`Workload::wait_limit`](crate::Workload::wait_limit).
+    /// The longest time that a task may wait, in nanoseconds: see
+    /// [`Workload::wait_limit`](crate::Workload::wait_limit).
     pub wait_limit: u64,
 }
 

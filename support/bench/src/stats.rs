@@ -11,8 +11,8 @@ use std::time::Duration;
 pub struct RoundStats {
     /// The number of acquire-release pairs per second. Under contention, the number of hand-overs per second.
     pub rate: f64,
-    /// The duration of each acquire-release pair, in nanoseconds. Under contention, these are the waiting times instead, or the idle
-    /// times: see [`Workload::measures_idle_time`].
+    /// The duration of each acquire-release pair, in nanoseconds. Under contention, these are the waiting times
+    /// instead, or the idle times: see [`Workload::measures_idle_time`].
     pub times: Histogram<u64>,
     /// The minimum and maximum number of acquisitions per task.
     pub served: (u64, u64),
@@ -128,8 +128,8 @@ mod tests {
     #[test]
     fn only_hand_overs_to_another_task_within_the_round_count() {
         let workload = Workload::crowd(3, Duration::ZERO);
-        // Task 0 gets the lock twice, then task 1, then task 0 again. Task 1 gets the lock once more after the round ends.
-        // Task 2 never gets the lock.
+        // Task 0 gets the lock twice, then task 1, then task 0 again. Task 1 gets the lock once more after the round
+        // ends. Task 2 never gets the lock.
         let mut samples = [
             sample(0, 0, 10, 20),
             sample(0, 25, 30, 40),

@@ -33,8 +33,8 @@ pub enum Keys {
     One,
 }
 
-/// The groups of measurements that can be selected. `crash` measures the recovery after a crash, and `held` measures many idle
-/// locks. Each of the other groups is a set of workloads.
+/// The groups of measurements that can be selected. `crash` measures the recovery after a crash, and `held` measures
+/// many idle locks. Each of the other groups is a set of workloads.
 pub const GROUPS: [&str; 6] = ["lone", "spread", "crowd", "processes", "crash", "held"];
 
 const LONG_HOLD: Duration = Duration::from_millis(100);
@@ -62,12 +62,14 @@ impl Workload {
         Self { work_us, ..Self::new(format!("{tasks} task{plural} × 1 key{duration}"), tasks, Keys::One) }
     }
 
-    /// Two tasks hold one key in turn for 100 ms. The result is not their waiting time, but how long the lock is idle between them.
+    /// Two tasks hold one key in turn for 100 ms. The result is not their waiting time, but how long the lock is idle
+    /// between them.
     pub fn long_holds() -> Self {
         Self::crowd(1, LONG_HOLD).in_processes(2)
     }
 
-    /// Whether the measured times are those from a release to the next acquisition: see [`long_holds`](Self::long_holds).
+    /// Whether the measured times are those from a release to the next acquisition: see
+    /// [`long_holds`](Self::long_holds).
     pub fn measures_idle_time(&self) -> bool {
         self.is_contended() && Duration::from_micros(self.work_us) >= LONG_HOLD
     }
@@ -101,8 +103,8 @@ impl Workload {
         self.keys == Keys::One && self.tasks * self.processes > 1
     }
 
-    /// The longest time that a task may wait for the lock. In the worst case, each of the other processes gets the lock first and keeps it
-    /// for [`LocksBuilder::LOCAL_WINDOW`]. The limit includes 50 ms of slack.
+    /// The longest time that a task may wait for the lock. In the worst case, each of the other processes gets the lock
+    /// first and keeps it for [`LocksBuilder::LOCAL_WINDOW`]. The limit includes 50 ms of slack.
     pub fn wait_limit(&self) -> Duration {
         let per_process = LocksBuilder::LOCAL_WINDOW + Duration::from_micros(self.work_us);
         per_process * self.processes.saturating_sub(1) + Duration::from_millis(50)
@@ -135,8 +137,8 @@ pub fn workloads(quick: bool) -> Vec<Workload> {
     all
 }
 
-/// Runs the tasks of one process between the times `from` and `until`. If a task is still waiting at `until`, it acquires and releases the
-/// lock one last time.
+/// Runs the tasks of one process between the times `from` and `until`. If a task is still waiting at `until`, it
+/// acquires and releases the lock one last time.
 ///
 /// # Errors
 /// Returns the first error from any task. The other tasks are cancelled.

@@ -11,8 +11,8 @@ pub fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
 }
 
-/// Joins the messages of an error and its sources, without repetitions. The debug output of a library's error may contain a reply with
-/// secrets, so keep only this text.
+/// Joins the messages of an error and its sources, without repetitions. The debug output of a library's error may
+/// contain a reply with secrets, so keep only this text.
 pub fn text_of(error: &(dyn StdError + 'static)) -> String {
     dlock_http::causes(error).skip(1).fold(error.to_string(), |text, source| {
         let added = source.to_string();

@@ -33,7 +33,8 @@ struct Pool {
     last_reply: Moment,
 }
 
-/// The client closes idle connections after this time, because many proxies silently drop connections that are idle for a minute.
+/// The client closes idle connections after this time, because many proxies silently drop connections that are idle for
+/// a minute.
 const IDLE: Duration = Duration::from_secs(50);
 /// A connection is considered dead only if the client has waited at least this long for a reply.
 const SHORTEST_SILENCE: Duration = Duration::from_millis(50);
@@ -50,7 +51,8 @@ impl HttpClient {
     /// Like [`new`](Self::new), but with the TLS settings of a URL.
     ///
     /// # Errors
-    /// [`InvalidConfig`](dlock_core::ErrorKind::InvalidConfig) if no authority is given and the operating system has none.
+    /// [`InvalidConfig`](dlock_core::ErrorKind::InvalidConfig) if no authority is given and the operating system has
+    /// none.
     pub fn with_options(tls: Option<&TlsOptions>) -> Result<Self> {
         let tls = TlsSettings::new(tls)?;
         let proxy = Proxy::default();
@@ -67,7 +69,8 @@ impl HttpClient {
         self
     }
 
-    /// Adds these headers to each request. A name may have several values. A request's own headers replace those of the same name.
+    /// Adds these headers to each request. A name may have several values. A request's own headers replace those of the
+    /// same name.
     #[must_use]
     pub fn with_headers(mut self, headers: HeaderMap) -> Self {
         self.headers = headers;
@@ -97,14 +100,16 @@ impl HttpClient {
         self.clock.timeout_at(answer_by, reply).await.unwrap_or_else(|| Err(no_answer()))
     }
 
-    /// Sends a request, and passes each line of the reply to `is_last` as soon as the line arrives. Returns when `is_last`
-    /// returns `true`, or when the reply ends. The reply must begin within `limit`, but may then take any time.
+    /// Sends a request, and passes each line of the reply to `is_last` as soon as the line arrives. Returns when
+    /// `is_last` returns `true`, or when the reply ends. The reply must begin within `limit`, but may then take any
+    /// time.
     ///
     /// # Cancel safety
     /// If the future is dropped, the server may still carry out the request.
     ///
     /// # Errors
-    /// [`Unavailable`](dlock_core::ErrorKind::Unavailable) if the reply does not begin in time, or if the connection breaks.
+    /// [`Unavailable`](dlock_core::ErrorKind::Unavailable) if the reply does not begin in time, or if the connection
+    /// breaks.
     pub async fn read_lines(
         &self,
         request: Request<Bytes>,
@@ -129,8 +134,8 @@ impl HttpClient {
         Ok(())
     }
 
-    /// Sends a request, and waits for the headers of the reply. Also returns two local times: when the request was sent, and when the
-    /// headers arrived.
+    /// Sends a request, and waits for the headers of the reply. Also returns two local times: when the request was
+    /// sent, and when the headers arrived.
     async fn open(&self, mut request: Request<Bytes>) -> Result<(Response<Incoming>, Moment, Moment)> {
         let own = std::mem::replace(request.headers_mut(), self.headers.clone());
         request.headers_mut().extend(own);
@@ -170,8 +175,8 @@ struct PendingRequest<'a> {
 }
 
 impl Drop for PendingRequest<'_> {
-    /// Replaces all connections if no reply has arrived since this request was sent. If a firewall has silently dropped the
-    /// connections, other requests would time out too.
+    /// Replaces all connections if no reply has arrived since this request was sent. If a firewall has silently dropped
+    /// the connections, other requests would time out too.
     fn drop(&mut self) {
         let Self { client, sent, is_done } = self;
         let now = client.clock.now();

@@ -43,7 +43,8 @@ pub(crate) struct ProxyError {
     source: BoxError,
 }
 
-/// Whether the proxy forwards each request to this server, instead of opening a tunnel. Many proxies allow tunnels only for `https`.
+/// Whether the proxy forwards each request to this server, instead of opening a tunnel. Many proxies allow tunnels only
+/// for `https`.
 pub(crate) fn is_forwarded(server: &Uri, proxy: &Intercept) -> bool {
     server.scheme_str() == Some("http") && matches!(proxy.uri().scheme_str(), Some("http" | "https"))
 }

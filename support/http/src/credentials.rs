@@ -9,8 +9,9 @@ use std::time::{Duration, SystemTime};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 
-/// Keeps credentials of type `T` fresh. A task fetches the next ones early, while requests keep using the old ones. So a slow or failing
-/// source can't delay a renewal, and a dropped request can't cancel a fetch. The task starts at first use, and ends with the cache.
+/// Keeps credentials of type `T` fresh. A task fetches the next ones early, while requests keep using the old ones. So
+/// a slow or failing source can't delay a renewal, and a dropped request can't cancel a fetch. The task starts at first
+/// use, and ends with the cache.
 pub struct CredentialCache<T> {
     shared: Arc<Shared<T>>,
     task: Mutex<Option<JoinHandle<()>>>,
@@ -22,7 +23,8 @@ pub struct CredentialCache<T> {
 pub enum Fetch {
     /// It is time for the next credentials. A source may answer from a cache of its own.
     Due,
-    /// There are no credentials that the service accepts, or the last fetch failed. The source must not answer from a cache.
+    /// There are no credentials that the service accepts, or the last fetch failed. The source must not answer from a
+    /// cache.
     Fresh,
 }
 
@@ -108,7 +110,8 @@ impl<T> Fetched<T> {
 }
 
 impl<T: Clone + Send + Sync + 'static> CredentialCache<T> {
-    /// Creates an empty cache. `fetch` must not block. It reports a failure that may pass as [`ErrorKind::Unavailable`].
+    /// Creates an empty cache. `fetch` must not block. It reports a failure that may pass as
+    /// [`ErrorKind::Unavailable`].
     pub fn new<F>(clock: Clock, fetch: impl Fn(Fetch) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<Fetched<T>>> + Send + 'static,
@@ -129,7 +132,8 @@ impl<T: Clone + Send + Sync + 'static> CredentialCache<T> {
         self.wait(None, answer_by).await
     }
 
-    /// Like [`get`](Self::get), after the service has rejected a request that began at `sent`. Returns credentials that arrived later.
+    /// Like [`get`](Self::get), after the service has rejected a request that began at `sent`. Returns credentials that
+    /// arrived later.
     ///
     /// # Cancel safety
     /// Cancel-safe. The fetch continues.

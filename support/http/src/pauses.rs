@@ -33,8 +33,8 @@ impl Pauses {
         ends.insert(target.to_owned(), now + pause.min(LONGEST));
     }
 
-    /// Waits until the target's pause has ended, but leaves the request a quarter of its time. Otherwise, one long pause would cost a holder
-    /// its lock.
+    /// Waits until the target's pause has ended, but leaves the request a quarter of its time. Otherwise, one long
+    /// pause would cost a holder its lock.
     ///
     /// # Cancel safety
     /// Cancel-safe.
@@ -50,8 +50,8 @@ impl Pauses {
         self.last_end() < self.last_try(answer_by)
     }
 
-    /// Runs the checks of `connect`, and repeats them after a server error or a broken connection, until shortly before `answer_by`. The checks
-    /// must be safe to repeat.
+    /// Runs the checks of `connect`, and repeats them after a server error or a broken connection, until shortly before
+    /// `answer_by`. The checks must be safe to repeat.
     ///
     /// # Cancel safety
     /// As cancel-safe as `check`.

@@ -19,13 +19,14 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// Follows `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY`, in upper or lower case, like the Rust libraries of AWS, Google Cloud
-    /// and Azure.
+    /// Follows `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY`, in upper or lower case, like the Rust libraries
+    /// of AWS, Google Cloud and Azure.
     pub fn from_env() -> Self {
         Self { matcher: Some(Arc::new(Matcher::from_env())), ..Self::default() }
     }
 
-    /// Follows `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`, except for servers on this machine, like `kubectl` and other Go programs.
+    /// Follows `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`, except for servers on this machine, like `kubectl` and other
+    /// Go programs.
     pub fn from_env_except_loopback() -> Self {
         let variable = |name: &str| {
             let mut values = [name.to_owned(), name.to_lowercase()].into_iter().flat_map(std::env::var);
@@ -52,7 +53,8 @@ impl Proxy {
         Self { matcher: Some(matcher(&hosts.join(","))), skips_loopback: true, skipped_ports }
     }
 
-    /// Sends all requests through the proxy at `url`. `what` names the setting in the error, such as "the kubeconfig's proxy-url".
+    /// Sends all requests through the proxy at `url`. `what` names the setting in the error, such as "the kubeconfig's
+    /// proxy-url".
     ///
     /// # Errors
     /// [`InvalidConfig`](dlock_core::ErrorKind::InvalidConfig) if `url` is not the URL of a proxy.
@@ -96,8 +98,8 @@ fn is_loopback(host: &str) -> bool {
     host.eq_ignore_ascii_case("localhost") || address_of(host).is_some_and(|address| address.is_loopback())
 }
 
-/// Whether `uri` is on this machine or at a cloud's metadata address. A request for credentials to such a server must not go through a proxy,
-/// which would see the credentials, or get those of its own machine.
+/// Whether `uri` is on this machine or at a cloud's metadata address. A request for credentials to such a server must
+/// not go through a proxy, which would see the credentials, or get those of its own machine.
 pub fn is_local_identity_service(uri: &Uri) -> bool {
     let host = uri.host().unwrap_or_default();
     let is_metadata_address = match address_of(host) {

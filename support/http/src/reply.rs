@@ -28,8 +28,8 @@ impl Reply {
         self.headers.get(name)?.to_str().ok()
     }
 
-    /// Reads the server's clock from the `Date` header. `difference` is how far the header may be off. For example, the server may send
-    /// a cached `Date` header.
+    /// Reads the server's clock from the `Date` header. `difference` is how far the header may be off. For example, the
+    /// server may send a cached `Date` header.
     pub fn read_clock(&self, difference: Duration) -> Option<ClockReading> {
         let date = httpdate::parse_http_date(self.header("date")?).ok()?;
         let earliest = date.duration_since(UNIX_EPOCH).ok()?.checked_sub(difference)?;

@@ -7,8 +7,8 @@ use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
 use std::fmt;
 
-/// A client's TLS settings: the CAs that it trusts, and its own certificate. By default, the client trusts the certificate
-/// authorities of the operating system.
+/// A client's TLS settings: the CAs that it trusts, and its own certificate. By default, the client trusts the
+/// certificate authorities of the operating system.
 #[derive(Clone, Default)]
 pub struct Tls {
     /// The CA certificates to trust instead of those of the operating system, as PEM.

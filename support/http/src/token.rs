@@ -30,8 +30,8 @@ impl From<AccessToken> for Fetched<String> {
     }
 }
 
-/// Stores an access token until it expires. A request fetches the next token; [`CredentialCache`](crate::CredentialCache) does so in the
-/// background instead.
+/// Stores an access token until it expires. A request fetches the next token;
+/// [`CredentialCache`](crate::CredentialCache) does so in the background instead.
 #[derive(Debug, Default)]
 pub struct TokenCache(Mutex<Option<Cached>>);
 
@@ -57,8 +57,8 @@ impl AccessToken {
     /// Reads the reply of an OAuth 2.0 token server.
     ///
     /// # Errors
-    /// [`ErrorKind::Unauthorized`] if the server refused to issue a token, and [`ErrorKind::Unavailable`] if the failure is
-    /// temporary.
+    /// [`ErrorKind::Unauthorized`] if the server refused to issue a token, and [`ErrorKind::Unavailable`] if the
+    /// failure is temporary.
     pub fn from_reply(reply: &Reply) -> Result<Self> {
         let is_temporary = reply.status.is_server_error()
             || matches!(reply.status, StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT);
@@ -83,7 +83,8 @@ impl fmt::Debug for AccessToken {
 }
 
 impl TokenCache {
-    /// Returns the stored token. If the token is missing or expires soon, this method first fetches and stores a new one.
+    /// Returns the stored token. If the token is missing or expires soon, this method first fetches and stores a new
+    /// one.
     ///
     /// If `fetch` fails or takes too long, this method falls back to the stored token, provided that it is still valid.
     ///

@@ -1,11 +1,12 @@
 //! [`SqlFence`]: the statements that check a fencing token in PostgreSQL, MySQL or MariaDB.
 //!
-//! A resource has one row, with the smallest token that a writer needs. A reader raises that token above its floor, but other readers
-//! must still compare with the last writer's. So the reader saves that one in a second row, and marks the first by setting `changed` a
-//! thousand years ahead. A writer of any release removes the mark, because it sets `changed` to the present.
+//! A resource has one row, with the smallest token that a writer needs. A reader raises that token above its floor, but
+//! other readers must still compare with the last writer's. So the reader saves that one in a second row, and marks the
+//! first by setting `changed` a thousand years ahead. A writer of any release removes the mark, because it sets
+//! `changed` to the present.
 //!
-//! A purge may delete the second row alone. If the first is marked, nobody has used the resource since the second was written, so readers
-//! are then admitted as if both rows were gone.
+//! A purge may delete the second row alone. If the first is marked, nobody has used the resource since the second was
+//! written, so readers are then admitted as if both rows were gone.
 
 use dlock_core::fence::{FencingToken, StaleToken};
 use dlock_core::{Error, LockKey, Result};
@@ -14,7 +15,8 @@ use std::time::Duration;
 /// The SQL of a fence, for any driver. With `sqlx` 0.9, `dlocks::sql::fence::Fence` runs it for you.
 ///
 /// 1. Begin a transaction, and run [`limit_pauses`](Self::limit_pauses).
-/// 2. Get an [`Admission`]. Run its script and its query, and pass the number to [`Admission::check`]. If that fails, roll back.
+/// 2. Get an [`Admission`]. Run its script and its query, and pass the number to [`Admission::check`]. If that fails,
+///    roll back.
 /// 3. Run your own statements, and commit, even if they only read.
 /// 4. On MySQL and MariaDB, run [`restore_session`](Self::restore_session), also after an error.
 ///
@@ -68,8 +70,8 @@ const HOUR: Duration = Duration::from_secs(3_600);
 /// In hours, so that no change to summer time shifts it.
 const READERS_MARK: &str = "INTERVAL '8760000' HOUR";
 const IS_MARKED: &str = "changed > '2900-01-01'";
-const RESTORE_WAIT: &str = "SET SESSION innodb_lock_wait_timeout = \
-                            CAST(COALESCE(@dlock_wait, @@innodb_lock_wait_timeout) AS UNSIGNED), @dlock_wait = NULL";
+const RESTORE_WAIT: &str = "SET SESSION innodb_lock_wait_timeout = CAST(COALESCE(@dlock_wait, \
+                            @@innodb_lock_wait_timeout) AS UNSIGNED), @dlock_wait = NULL";
 
 impl SqlFence {
     /// The fence for PostgreSQL, in the table `dlock_fences`.
@@ -96,16 +98,17 @@ impl SqlFence {
         Ok(Self { table: table.to_owned(), ..self })
     }
 
-    /// Sets how long a transaction may pause between two statements: 10 s by default, rounded up to whole seconds, from a second to a
-    /// day. An admission waits for another transaction 4 s longer than that, and then fails with the server's error for a lock timeout.
+    /// Sets how long a transaction may pause between two statements: 10 s by default, rounded up to whole seconds, from
+    /// a second to a day. An admission waits for another transaction 4 s longer than that, and then fails with the
+    /// server's error for a lock timeout.
     #[must_use]
     pub fn time_limit(self, limit: Duration) -> Self {
         let limit = limit.clamp(Duration::from_secs(1), HOUR * 24);
         Self { seconds: limit.as_secs() + u64::from(limit.subsec_nanos() > 0), ..self }
     }
 
-    /// Makes the server close the connection if the transaction pauses for longer than the time limit. Otherwise, a frozen holder
-    /// would keep the row from its successors.
+    /// Makes the server close the connection if the transaction pauses for longer than the time limit. Otherwise, a
+    /// frozen holder would keep the row from its successors.
     pub fn limit_pauses(&self) -> String {
         let seconds = self.seconds;
         match self.dialect {
@@ -120,7 +123,8 @@ impl SqlFence {
     pub fn restore_session(&self) -> Option<String> {
         (self.dialect == Dialect::MySql).then(|| {
             format!(
-                "{RESTORE_WAIT}, SESSION wait_timeout = CAST(COALESCE(@dlock_idle, @@wait_timeout) AS UNSIGNED), @dlock_idle = NULL"
+                "{RESTORE_WAIT}, SESSION wait_timeout = CAST(COALESCE(@dlock_idle, @@wait_timeout) AS UNSIGNED), \
+                 @dlock_idle = NULL"
             )
         })
     }
@@ -151,42 +155,45 @@ impl SqlFence {
         };
         let now = self.now();
         let lock = self.raise(&name, FencingToken(0), "");
-        // The inner query has a limit, because MySQL must copy a row before it can use it in a change of the same table.
+        // The inner query has a limit, because MySQL must copy a row before it can use it in a change of the same
+        // table.
         let of_writer = format!(
-            "(SELECT found FROM (SELECT CASE WHEN {IS_MARKED} THEN NULL ELSE token END AS found FROM {table} \
-             WHERE resource = {name} LIMIT 1 FOR UPDATE) f)"
+            "(SELECT found FROM (SELECT CASE WHEN {IS_MARKED} THEN NULL ELSE token END AS found FROM {table} WHERE \
+             resource = {name} LIMIT 1 FOR UPDATE) f)"
         );
         let least = floor.as_i64().saturating_add(1);
         let script = format!(
-            "{lock}; INSERT INTO {table} (resource, token, changed) VALUES ({second}, 0, {now}) {conflict} changed = {now}; \
-             UPDATE {table} SET token = COALESCE({of_writer}, token) WHERE resource = {second}; \
-             UPDATE {table} SET token = GREATEST(token, {least}), changed = {now} + {READERS_MARK} WHERE resource = {name}"
+            "{lock}; INSERT INTO {table} (resource, token, changed) VALUES ({second}, 0, {now}) {conflict} changed = \
+             {now}; UPDATE {table} SET token = COALESCE({of_writer}, token) WHERE resource = {second}; UPDATE {table} \
+             SET token = GREATEST(token, {least}), changed = {now} + {READERS_MARK} WHERE resource = {name}"
         );
         self.admission(&script, &second, floor)
     }
 
-    /// Deletes the rows of the resources that nobody has used for `unused_for`, which counts as at least an hour. Run the
-    /// statements outside a transaction, and don't prepare them. They skip a row that a transaction has locked. Before MySQL 8.0 and
-    /// MariaDB 10.6, they wait for it, and other fences may wait for them.
+    /// Deletes the rows of the resources that nobody has used for `unused_for`, which counts as at least an hour. Run
+    /// the statements outside a transaction, and don't prepare them. They skip a row that a transaction has locked.
+    /// Before MySQL 8.0 and MariaDB 10.6, they wait for it, and other fences may wait for them.
     ///
     /// Without its row, a resource admits any token. So choose a time above your longest TTL, and call
-    /// [`Held::check`](dlock_core::Held::check) after each admission. If you have only a token, choose a time that no holder can outlive.
+    /// [`Held::check`](dlock_core::Held::check) after each admission. If you have only a token, choose a time that no
+    /// holder can outlive.
     pub fn purge_unused(&self, unused_for: Duration) -> String {
         let seconds = unused_for.clamp(HOUR, HOUR * 24 * 365 * 50).as_secs();
         let limit = format!("{} - INTERVAL '{seconds}' SECOND", self.now());
         let Self { table, .. } = self;
         let unused = format!(
-            "SELECT resource FROM {table} WHERE changed < {limit} OR {IS_MARKED} AND changed < {limit} + {READERS_MARK}"
+            "SELECT resource FROM {table} WHERE changed < {limit} OR {IS_MARKED} AND changed < {limit} + \
+             {READERS_MARK}"
         );
         // A purge that waited for one row would keep all rows that it has locked from their holders.
         match self.dialect {
             Dialect::Postgres => format!("DELETE FROM {table} WHERE resource IN ({unused} FOR UPDATE SKIP LOCKED)"),
-            // At its default level, MySQL would keep every row that it scans. The limit and the index prevent a second scan, which would
-            // wait. Each server runs only the comment with its own version.
+            // At its default level, MySQL would keep every row that it scans. The limit and the index prevent a second
+            // scan, which would wait. Each server runs only the comment with its own version.
             Dialect::MySql => format!(
-                "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; DELETE {table} FROM \
-                 ({unused} LIMIT 1000000000 FOR UPDATE /*!80001 SKIP LOCKED */ /*M!100600 SKIP LOCKED */) dlock_unused \
-                 STRAIGHT_JOIN {table} FORCE INDEX (PRIMARY) ON {table}.resource = dlock_unused.resource"
+                "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; DELETE {table} FROM ({unused} LIMIT 1000000000 FOR \
+                 UPDATE /*!80001 SKIP LOCKED */ /*M!100600 SKIP LOCKED */) dlock_unused STRAIGHT_JOIN {table} FORCE \
+                 INDEX (PRIMARY) ON {table}.resource = dlock_unused.resource"
             ),
         }
     }
@@ -212,7 +219,8 @@ impl SqlFence {
         let row = format!("(resource, token, changed) VALUES ({name}, {token}, {})", self.now());
         match self.dialect {
             Dialect::Postgres => format!(
-                "INSERT INTO {table} AS fence {row} ON CONFLICT (resource) DO UPDATE SET token = GREATEST(fence.token, {token}){also_set}"
+                "INSERT INTO {table} AS fence {row} ON CONFLICT (resource) DO UPDATE SET token = \
+                 GREATEST(fence.token, {token}){also_set}"
             ),
             Dialect::MySql => {
                 format!("INSERT INTO {table} {row} ON DUPLICATE KEY UPDATE token = GREATEST(token, {token}){also_set}")
@@ -230,14 +238,15 @@ impl SqlFence {
         let seconds = self.seconds + GRACE;
         let script = match self.dialect {
             Dialect::Postgres => format!(
-                "SELECT set_config('dlock.lock_timeout', own, true), set_config('lock_timeout', \
-                 CASE WHEN own::interval BETWEEN '1ms' AND '{seconds}s' THEN own ELSE '{seconds}s' END, true) \
-                 FROM current_setting('lock_timeout') own; \
-                 {script}; SELECT set_config('lock_timeout', current_setting('dlock.lock_timeout'), true)"
+                "SELECT set_config('dlock.lock_timeout', own, true), set_config('lock_timeout', CASE WHEN \
+                 own::interval BETWEEN '1ms' AND '{seconds}s' THEN own ELSE '{seconds}s' END, true) FROM \
+                 current_setting('lock_timeout') own; {script}; SELECT set_config('lock_timeout', \
+                 current_setting('dlock.lock_timeout'), true)"
             ),
             Dialect::MySql => format!(
-                "SET @dlock_wait = COALESCE(@dlock_wait, @@innodb_lock_wait_timeout), \
-                 SESSION innodb_lock_wait_timeout = CAST(LEAST(@@innodb_lock_wait_timeout, {seconds}) AS UNSIGNED); {script}; {RESTORE_WAIT}"
+                "SET @dlock_wait = COALESCE(@dlock_wait, @@innodb_lock_wait_timeout), SESSION \
+                 innodb_lock_wait_timeout = CAST(LEAST(@@innodb_lock_wait_timeout, {seconds}) AS UNSIGNED); {script}; \
+                 {RESTORE_WAIT}"
             ),
         };
         Ok(Admission {

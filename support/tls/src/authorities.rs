@@ -24,8 +24,8 @@ impl Authorities {
 
     /// Reads the authorities of the operating system.
     pub fn of_system() -> Result<Self> {
-        let problem = "the operating system has no trusted certificates; install them (ca-certificates on Debian), or add ca= with a \
-            file of the authority that signed the server's certificate";
+        let problem = "the operating system has no trusted certificates; install them (ca-certificates on Debian), or \
+                       add ca= with a file of the authority that signed the server's certificate";
         let certificates =
             usable(rustls_native_certs::load_native_certs().certs).ok_or_else(|| Invalid(problem.to_owned()))?;
         Ok(Self { certificates, are_given: false, revocations: String::new() })

@@ -1,7 +1,7 @@
 //! Reads certificates and keys from PEM text.
 //!
-//! The PEM parser of rustls needs exact line breaks, which environment variables and secret stores often destroy, and its errors contain
-//! the text that it could not parse.
+//! The PEM parser of rustls needs exact line breaks, which environment variables and secret stores often destroy, and
+//! its errors contain the text that it could not parse.
 
 use crate::{Invalid, Result};
 use base64::Engine;
@@ -36,7 +36,8 @@ fn missing(what: &str, wanted: &str, text: &str) -> Invalid {
     } else if text.trim_start().starts_with("LS0tLS1") {
         "it is a PEM file in base64; decode it with `base64 -d`"
     } else if text.starts_with('0') && text.contains(char::REPLACEMENT_CHARACTER) {
-        "it is DER or PKCS#12; use a PEM file, which `openssl x509`, `openssl pkey` or `openssl pkcs12 -nodes` makes from it"
+        "it is DER or PKCS#12; use a PEM file, which `openssl x509`, `openssl pkey` or `openssl pkcs12 -nodes` makes \
+         from it"
     } else if has("OPENSSH") || has("REQUEST") || has("TRUSTED") || has("PKCS7") {
         "it has another kind of section; use a PEM file with BEGIN CERTIFICATE or BEGIN PRIVATE KEY"
     } else if has(CERTIFICATE) || has("PRIVATE KEY") {

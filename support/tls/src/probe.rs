@@ -6,7 +6,8 @@ use std::sync::Arc;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// Whether the port speaks plain text although `is_secure` is set, or the reverse. `None` if the server gives no answer.
+/// Whether the port speaks plain text although `is_secure` is set, or the reverse. `None` if the server gives no
+/// answer.
 pub async fn needs_other_scheme(address: (&str, u16), is_secure: bool) -> Option<bool> {
     // Redis waits for the end of a line, so it never answers a TLS greeting. It answers this request with an error.
     let greeting = if is_secure { b"GET /version HTTP/1.0\r\n\r\n".to_vec() } else { tls_greeting(address.0)? };
@@ -27,8 +28,9 @@ pub async fn needs_other_scheme(address: (&str, u16), is_secure: bool) -> Option
     })
 }
 
-/// The alert with which the server ends a handshake. In TLS 1.3, the server checks the client's certificate after the client has
-/// finished. A client that goes on to write may therefore find the connection closed, and never read the alert.
+/// The alert with which the server ends a handshake. In TLS 1.3, the server checks the client's certificate after the
+/// client has finished. A client that goes on to write may therefore find the connection closed, and never read the
+/// alert.
 pub async fn alert(address: (&str, u16), config: ClientConfig, name: ServerName<'static>) -> Option<String> {
     let mut connection = ClientConnection::new(Arc::new(config), name).ok()?;
     let mut stream = TcpStream::connect(address).await.ok()?;

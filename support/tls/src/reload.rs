@@ -15,7 +15,8 @@ use std::sync::Arc;
 /// What the user's files contain at the moment.
 type Current = (Option<Authorities>, Option<Arc<Identity>>);
 
-/// Builds settings for rustls that call `current` in each handshake. If `trusted` is `None`, the client accepts any server.
+/// Builds settings for rustls that call `current` in each handshake. If `trusted` is `None`, the client accepts any
+/// server.
 pub fn client_config(
     trusted: Option<Authorities>,
     has_identity: bool,

@@ -8,10 +8,12 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, RootCertStore};
 use std::sync::Arc;
 
-/// The standard checks, with one exception: a server may present the very certificate that the user gave as the authority. rustls refuses
-/// such a certificate if it is marked as an authority, as `openssl req -x509` does, or if another authority has signed it.
+/// The standard checks, with one exception: a server may present the very certificate that the user gave as the
+/// authority. rustls refuses such a certificate if it is marked as an authority, as `openssl req -x509` does, or if
+/// another authority has signed it.
 ///
-/// The exception trusts nobody new. The server must prove that it has the given certificate's key, with which it could sign any other.
+/// The exception trusts nobody new. The server must prove that it has the given certificate's key, with which it could
+/// sign any other.
 #[derive(Debug)]
 pub(crate) struct Verifier {
     standard: Arc<WebPkiServerVerifier>,

@@ -32,8 +32,8 @@ pub struct AcquisitionId {
 /// An event and its time.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Timed<E> {
-    /// The approximate time of the event. For some events, the documentation says whether the time is taken just before or just after
-    /// the event.
+    /// The approximate time of the event. For some events, the documentation says whether the time is taken just
+    /// before or just after the event.
     pub at: Nanos,
     /// What happened.
     #[serde(flatten)]
@@ -248,8 +248,8 @@ pub enum WorkerEvent {
 /// A line of a worker's history.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct WorkerRecord {
-    /// The acquisition that the event belongs to. For events that concern the whole process, only `worker` and `restarts` are
-    /// set.
+    /// The acquisition that the event belongs to. For events that concern the whole process, only `worker` and
+    /// `restarts` are set.
     pub id: AcquisitionId,
     /// What happened.
     #[serde(flatten)]
@@ -345,8 +345,8 @@ pub enum LosesLeases {
     Never,
     /// The server loses leases when it is killed and restarted.
     WhenKilled,
-    /// Shortly after a paused server resumes, it may lose leases. When a paused etcd leader resumes, it can revoke leases that the
-    /// new leader has renewed (etcd-io/etcd#15247).
+    /// Shortly after a paused server resumes, it may lose leases. When a paused etcd leader resumes, it can revoke
+    /// leases that the new leader has renewed (etcd-io/etcd#15247).
     WhenResumed,
 }
 

@@ -1,5 +1,6 @@
-//! Chaos tests. Many processes take locks and write to a fenced resource. Meanwhile, a fault injector called the nemesis disrupts
-//! servers, processes and connections. A checker then reads the recorded events, and reports any broken guarantee.
+//! Chaos tests. Many processes take locks and write to a fenced resource. Meanwhile, a fault injector called the
+//! nemesis disrupts servers, processes and connections. A checker then reads the recorded events, and reports any
+//! broken guarantee.
 //!
 //! | module | content |
 //! |---|---|
@@ -11,8 +12,8 @@
 //! | [`mod@check`] | the checker, which only needs the histories |
 //! | [`run()`] | a whole run |
 //!
-//! The history of a run is a folder. It contains the run's parameters in `run.json`, and one `.jsonl` file per process. All processes
-//! run on one machine, so their times can be compared.
+//! The history of a run is a folder. It contains the run's parameters in `run.json`, and one `.jsonl` file per process.
+//! All processes run on one machine, so their times can be compared.
 
 mod breaker;
 pub mod check;

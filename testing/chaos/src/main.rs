@@ -1,5 +1,5 @@
-//! The `dlock-chaos` program, which runs the chaos tests. It also runs the workers and the protected resource, by starting copies of
-//! itself as child processes.
+//! The `dlock-chaos` program, which runs the chaos tests. It also runs the workers and the protected resource, by
+//! starting copies of itself as child processes.
 
 use clap::{Args, Parser, Subcommand};
 use dlock_chaos::store::{STORES, Store};
@@ -150,8 +150,8 @@ fn run_stores(options: &Run) -> Result<(), String> {
     if failures.is_empty() { Ok(()) } else { Err(failures.join("; ")) }
 }
 
-/// A normal run must not produce violations. A run with `--no-checks` must produce violations, to prove that the checker can find
-/// them.
+/// A normal run must not produce violations. A run with `--no-checks` must produce violations, to prove that the
+/// checker can find them.
 fn verdict(report: &Report) -> Result<(), String> {
     if !report.is_meaningful() {
         return Err("there were no faults, no locks or no writes, so the run proves nothing".to_owned());

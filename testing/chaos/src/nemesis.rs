@@ -118,8 +118,8 @@ fn spawn(mut command: Command) -> std::io::Result<Child> {
 }
 
 impl Nemesis {
-    /// Injects the scheduled faults, and returns when all of them are over. If `interrupted` becomes `true`, all faults end
-    /// early.
+    /// Injects the scheduled faults, and returns when all of them are over. If `interrupted` becomes `true`, all faults
+    /// end early.
     pub(crate) async fn run(
         self: Arc<Self>,
         schedule: &[ScheduledFault],

@@ -1,7 +1,9 @@
-//! Redis with Sentinel and Redis Cluster. The nemesis sees each deployment as one server, and each fault of that server is a failover:
+//! Redis with Sentinel and Redis Cluster. The nemesis sees each deployment as one server, and each fault of that server
+//! is a failover:
 //!
 //! - A kill hits a primary, and lasts at least until a replica has taken over.
-//! - A pause cuts a primary off from its replicas, and then promotes one of them. The former primary keeps serving its clients.
+//! - A pause cuts a primary off from its replicas, and then promotes one of them. The former primary keeps serving its
+//!   clients.
 
 use dlock_fixtures::{RedisCluster, RedisOptions, RedisSentinels, RedisServer, TestServer, wait_until};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,7 +11,8 @@ use std::time::Duration;
 
 /// How long a primary must be silent before a replica takes over.
 const FAIL_AFTER: Duration = Duration::from_secs(1);
-/// How long a primary grants locks that its replicas don't receive. Most leases are shorter, so the new primary finds their locks free.
+/// How long a primary grants locks that its replicas don't receive. Most leases are shorter, so the new primary finds
+/// their locks free.
 const HELD_BACK: Duration = Duration::from_millis(1_200);
 const FAILOVER_LIMIT: Duration = Duration::from_secs(120);
 const REPLICAS: usize = 2;
@@ -79,7 +82,8 @@ impl Failovers {
         }
     }
 
-    /// Returns the primary for the next failover, and its replicas. In a cluster, the primaries of the workers' keys take turns.
+    /// Returns the primary for the next failover, and its replicas. In a cluster, the primaries of the workers' keys
+    /// take turns.
     fn next_victim(&self) -> (usize, Vec<usize>) {
         self.wait_until_ready();
         let keys = crate::worker::keys();

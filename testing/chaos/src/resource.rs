@@ -1,7 +1,7 @@
 //! The fenced resource: a process that stores a number for each key.
 //!
-//! A worker reads the number, works for a while, and writes the number plus one. The resource checks the fencing tokens of both
-//! requests with [`dlocks::fence::Gate`]. Requests and responses are JSON objects, one per line.
+//! A worker reads the number, works for a while, and writes the number plus one. The resource checks the fencing tokens
+//! of both requests with [`dlocks::fence::Gate`]. Requests and responses are JSON objects, one per line.
 
 use crate::history::{AcquisitionId, Mode, Recorder, ResourceRecord, Timed};
 use dlocks::FencingToken;

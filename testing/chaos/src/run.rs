@@ -21,7 +21,8 @@ use tokio::sync::watch;
 /// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct RunOptions {
-    /// The path of the `dlock-chaos` program. The workers and the resource each run this program in a separate process.
+    /// The path of the `dlock-chaos` program. The workers and the resource each run this program in a separate
+    /// process.
     pub program: PathBuf,
     /// The store to test.
     pub store: &'static Store,
@@ -45,9 +46,11 @@ pub struct RunOptions {
 const TTL: Duration = Duration::from_secs(1);
 /// The extra time that a new client may need to acquire a lock after the last fault.
 const RECOVERY_TOLERANCE: Duration = Duration::from_millis(1_500);
-/// How long a worker may take to release its locks, or to exit. Each step can take up to 4 s, which is twice the `op_timeout`.
+/// How long a worker may take to release its locks, or to exit. Each step can take up to 4 s, which is twice the
+/// `op_timeout`.
 const SHUTDOWN_LIMIT: Duration = Duration::from_secs(10);
-/// How long the last waiters must compete with workers that keep taking locks. Stores with a short queue serve in any order.
+/// How long the last waiters must compete with workers that keep taking locks. Stores with a short queue serve in any
+/// order.
 const COMPETITION: Duration = Duration::from_secs(10);
 /// How long the switch of a move may take. An attempt that a fault has interrupted can block the next one for 30 s.
 const SWITCH_LIMIT: Duration = Duration::from_secs(90);
@@ -55,7 +58,8 @@ const SWITCH_LIMIT: Duration = Duration::from_secs(90);
 /// Runs a chaos test, and checks the recorded events. The histories are kept in the folder named in the report.
 ///
 /// # Errors
-/// Fails if a process can't be started or a history can't be read. Violations are returned in the report, not as errors.
+/// Fails if a process can't be started or a history can't be read. Violations are returned in the report, not as
+/// errors.
 ///
 /// # Panics
 /// Panics if the store's server can't be started.
@@ -159,7 +163,8 @@ async fn advance_move(url: &str, length: Duration, recorder: &Recorder, may_leav
     allowed.unwrap_or(Ok(())).map_err(failed)
 }
 
-/// Lets half of the workers finish their calls, and then kills the others while they hold locks. A new client then acquires every key.
+/// Lets half of the workers finish their calls, and then kills the others while they hold locks. A new client then
+/// acquires every key.
 async fn check_recovery(
     options: &RunOptions,
     nemesis: &Arc<Nemesis>,

@@ -38,7 +38,8 @@ pub enum Fault {
         /// The duration of the fault in milliseconds.
         ms: u64,
     },
-    /// Blocks connections from the other cluster members to this server. In a network of the run's own, it blocks both directions.
+    /// Blocks connections from the other cluster members to this server. In a network of the run's own, it blocks both
+    /// directions.
     IsolateMember {
         /// The index of the affected server.
         member: u32,
@@ -226,8 +227,8 @@ fn random_fault(rng: &mut ChaCha8Rng, targets: Targets) -> Fault {
 }
 
 impl BusyUntil {
-    /// Reserves the processes or connections that a fault affects, so that no other fault hits them at the same time. Returns
-    /// `false` if another fault has already reserved one of these processes or connections.
+    /// Reserves the processes or connections that a fault affects, so that no other fault hits them at the same time.
+    /// Returns `false` if another fault has already reserved one of these processes or connections.
     fn reserve(&mut self, fault: &Fault, from: u64, end: u64) -> bool {
         let targets: Vec<&mut u64> = match fault {
             Fault::KillWorker { worker } | Fault::PauseWorker { worker, .. } => vec![&mut self.workers[index(*worker)]],

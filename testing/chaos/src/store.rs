@@ -19,7 +19,8 @@ pub struct Store {
     pub loses_leases: LosesLeases,
     /// The number of servers.
     pub members: u32,
-    /// The number of ports that each server uses for intra-cluster traffic. This is 0 if faults can't interrupt that traffic.
+    /// The number of ports that each server uses for intra-cluster traffic. This is 0 if faults can't interrupt that
+    /// traffic.
     pub(crate) peer_ports: usize,
     /// The store's row in the table of test servers. The local store and the moves have none.
     row: Option<&'static dlock_fixtures::Store>,
@@ -70,8 +71,8 @@ static FAILOVERS: LazyLock<[Store; 4]> = LazyLock::new(|| {
     })
 });
 
-/// The clusters whose members hang, lag, and lose each other while clients still reach them. They run only if they are named, because they
-/// need root.
+/// The clusters whose members hang, lag, and lose each other while clients still reach them. They run only if they are
+/// named, because they need root.
 static SICK: LazyLock<[Store; 8]> = LazyLock::new(|| {
     let clusters = [
         ("redis-sentinel-sick", ClusterKind::Sentinel),
@@ -163,8 +164,8 @@ fn lock_file(folder: &Path) -> String {
     folder.join("locks.db").display().to_string()
 }
 
-/// A server that is paused instead of killed. Azure's test server keeps its data in memory. After a restart, the container would be
-/// missing, and all requests would fail.
+/// A server that is paused instead of killed. Azure's test server keeps its data in memory. After a restart, the
+/// container would be missing, and all requests would fail.
 #[derive(Debug)]
 struct NeverKilled(Box<dyn TestServer>);
 

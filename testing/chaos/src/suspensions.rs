@@ -16,13 +16,14 @@ const SUSPENDED: Nanos = 20_000_000;
 /// Shorter waits for a CPU are not recorded.
 const STARVED: Nanos = 5_000_000;
 
-/// Records two kinds of suspensions: the whole process is stopped, or one of the runtime's threads waits for a CPU. If dlock
-/// itself blocks a thread, nothing is recorded.
+/// Records two kinds of suspensions: the whole process is stopped, or one of the runtime's threads waits for a CPU. If
+/// dlock itself blocks a thread, nothing is recorded.
 #[derive(Debug)]
 pub(crate) struct SuspensionMonitor {
     id: AcquisitionId,
     recorder: Arc<Recorder>,
-    /// For each runtime thread and for dlock's timer thread, the file with its scheduler statistics, and how long the thread had waited at the last check.
+    /// For each runtime thread and for dlock's timer thread, the file with its scheduler statistics, and how long the
+    /// thread had waited at the last check.
     threads: Mutex<Vec<(File, Nanos)>>,
 }
 
@@ -39,9 +40,9 @@ impl SuspensionMonitor {
         let mut last_awake = now();
         loop {
             std::thread::sleep(TICK);
-            // The kernel can stall a memory allocation for a long time, for example while another thread loads a memory-mapped file
-            // from disk. To detect such stalls, this thread regularly allocates a large block. If that takes too long, the process
-            // counts as suspended.
+            // The kernel can stall a memory allocation for a long time, for example while another thread loads a
+            // memory-mapped file from disk. To detect such stalls, this thread regularly allocates a large
+            // block. If that takes too long, the process counts as suspended.
             let mut memory = vec![0_u8; 64 << 20];
             memory[32 << 20] = 1;
             std::hint::black_box(memory);
@@ -54,8 +55,8 @@ impl SuspensionMonitor {
         }
     }
 
-    /// Records how long the runtime's threads have waited for a CPU since the last call. Call this method before you record an
-    /// event that may be late, because the process may be killed before the next check.
+    /// Records how long the runtime's threads have waited for a CPU since the last call. Call this method before you
+    /// record an event that may be late, because the process may be killed before the next check.
     pub(crate) fn record_waits_for_a_cpu(&self) {
         let mut threads = locked(&self.threads);
         if threads.len() <= RUNTIME_THREADS {

@@ -1,5 +1,5 @@
-//! Short runs on a local file and on Redis must find no violations. A control run, in which workers ignore lost locks, must find
-//! violations.
+//! Short runs on a local file and on Redis must find no violations. A control run, in which workers ignore lost locks,
+//! must find violations.
 
 use dlock_chaos::store::Store;
 use dlock_chaos::{Report, RunOptions, run};
@@ -37,8 +37,8 @@ fn faults_cause_no_violations_on_redis() {
 
 #[test]
 fn a_control_run_finds_violations() {
-    // A ten-second run may find no violations, if no worker happens to be paused while holding a lock. So try up to five runs, and
-    // stop at the first one that finds a violation.
+    // A ten-second run may find no violations, if no worker happens to be paused while holding a lock. So try up to
+    // five runs, and stop at the first one that finds a violation.
     let mut reports = (1..=5).map(|seed| short_run("redis", false, seed));
     assert!(reports.any(|report| !report.violations.is_empty()), "no control run found violations");
 }

@@ -1,5 +1,5 @@
-//! Follows the README and a guide in a fresh clone of the last commit, as a reader would: pastes each `sh` block into a terminal, and
-//! saves the programs that the text says to save.
+//! Follows the README and a guide in a fresh clone of the last commit, as a reader would: pastes each `sh` block into a
+//! terminal, and saves the programs that the text says to save.
 #![cfg(unix)]
 
 use std::env::{join_paths, split_paths, var_os};
@@ -49,8 +49,8 @@ impl Reader {
         let path = var_os("PATH").expect("PATH is set");
         let path = join_paths([home.join("bin")].into_iter().chain(split_paths(&path))).expect("a valid PATH");
         let script = format!(
-            "state=~/terminal\n[ ! -e $state ] || . $state\n{code}\n\
-             {{ export -p; printf 'cd %q\\n' \"$PWD\"; }} > $state"
+            "state=~/terminal\n[ ! -e $state ] || . $state\n{code}\n{{ export -p; printf 'cd %q\\n' \"$PWD\"; }} > \
+             $state"
         );
         let mut shell = Command::new("bash");
         shell.args(["-e", "-c", &script]).current_dir(home.join("dlock"));

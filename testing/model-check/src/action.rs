@@ -2,7 +2,8 @@
 
 use crate::Operation;
 
-/// An event in the model. A client is identified by its index, and a message by its position in the list of messages in flight.
+/// An event in the model. A client is identified by its index, and a message by its position in the list of messages in
+/// flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     /// A client starts an operation.

@@ -32,7 +32,8 @@ pub enum Stage {
         kind: AcquireKind,
         /// Whether an earlier request of this acquisition may still take effect.
         in_doubt: bool,
-        /// When the client sent the most recent request that got a `Queued` reply. [`Moment::MIN`] if there is no such request.
+        /// When the client sent the most recent request that got a `Queued` reply. [`Moment::MIN`] if there is no such
+        /// request.
         refreshed: Moment,
         /// When the last request was sent.
         sent: Moment,

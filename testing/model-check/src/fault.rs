@@ -11,16 +11,18 @@ pub enum Fault {
     AcquiresAfterWithdrawing,
     /// Breaks R2: a refresh recreates a queue entry that no longer exists.
     RefreshCreates,
-    /// Breaks R3: a client that cancels an acquisition skips the write if there is no entry to remove. As a result, a delayed acquire
-    /// request can still succeed.
+    /// Breaks R3: a client that cancels an acquisition skips the write if there is no entry to remove. As a result, a
+    /// delayed acquire request can still succeed.
     WithdrawalWritesNothing,
-    /// If the reply to a refresh is lost, the waiter joins the queue again under a new id, and leaves its old entry behind.
+    /// If the reply to a refresh is lost, the waiter joins the queue again under a new id, and leaves its old entry
+    /// behind.
     LostRefreshIsForgotten,
     /// Breaks F1: a new holder gets the same fencing token as the previous holder.
     TokensRepeat,
     /// Breaks T2: a lease gets all the tokens that it requests, however far they reach beyond the clock.
     RangesRunAhead,
-    /// Breaks E2: a store that removes idle records compares the last token of a new lease with the removed token, instead of the first.
+    /// Breaks E2: a store that removes idle records compares the last token of a new lease with the removed token,
+    /// instead of the first.
     ComparesEndOfRange,
     /// Breaks C2: a client trusts the store's clock right after the clock has jumped.
     TrustsClockAfterJump,

@@ -18,7 +18,8 @@ impl World {
         self.network.push(Message::Take { client: index, is_awaited: true, take, is_stopped: false, sent });
     }
 
-    /// A real store compares times. The model's clock stands still between two ticks, so the model marks the requests instead.
+    /// A real store compares times. The model's clock stands still between two ticks, so the model marks the requests
+    /// instead.
     pub(crate) fn stop_takes(&mut self) {
         for message in &mut self.network {
             if let Message::Take { is_stopped, .. } = message {

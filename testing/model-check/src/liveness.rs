@@ -6,8 +6,8 @@ use crate::{Action, Message, Setup, Stage, World};
 const MAX_TICKS: usize = 14;
 
 impl World {
-    /// Simulates the rest of the run without further failures. Returns `true` if all waiters get the lock and all remaining entries belong
-    /// to crashed clients.
+    /// Simulates the rest of the run without further failures. Returns `true` if all waiters get the lock and all
+    /// remaining entries belong to crashed clients.
     pub(crate) fn serves_all_waiters(&self, setup: &Setup) -> bool {
         let mut world = self.clone();
         let mut waiting = world.waiting();

@@ -30,7 +30,8 @@ impl World {
         self.valid_holders().iter().all(is_in_record)
     }
 
-    /// Whether the record has an orphaned entry. An entry is orphaned unless it belongs to a current acquisition or a crashed client.
+    /// Whether the record has an orphaned entry. An entry is orphaned unless it belongs to a current acquisition or a
+    /// crashed client.
     pub(crate) fn has_orphans(&self) -> bool {
         let is_in_use = |id: &HolderId| {
             let mut clients = self.clients.iter();

@@ -35,8 +35,8 @@ impl World {
         self.update(setup, index, operation, start);
     }
 
-    /// Returns the client's cached record, or `None` if the client must read the record first. A real client would write without
-    /// reading first, but the model would then have more states.
+    /// Returns the client's cached record, or `None` if the client must read the record first. A real client would
+    /// write without reading first, but the model would then have more states.
     fn cached(&mut self, setup: &Setup, index: usize, operation: Operation) -> Option<Snapshot<u8>> {
         let now = self.now();
         self.observe_machine_clock(setup, index);
@@ -196,7 +196,8 @@ impl World {
         }
     }
 
-    /// Ends an acquisition. If a request may still be in flight, the client also cancels the acquisition in the store (rule R3).
+    /// Ends an acquisition. If a request may still be in flight, the client also cancels the acquisition in the store
+    /// (rule R3).
     fn end_acquisition(&mut self, index: usize, in_doubt: bool) {
         let client = &mut self.clients[index];
         if in_doubt {

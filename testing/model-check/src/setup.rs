@@ -4,7 +4,8 @@ use crate::Fault;
 use dlock_core::Mode;
 use std::time::Duration;
 
-/// The settings for a model. They describe the clients and the store, and limit failures such as crashes and lost messages.
+/// The settings for a model. They describe the clients and the store, and limit failures such as crashes and lost
+/// messages.
 #[derive(Clone, Debug)]
 pub struct Setup {
     /// The mode in which each client acquires the lock. Each entry adds one client.
@@ -15,7 +16,8 @@ pub struct Setup {
     pub acquisitions: u8,
     /// The maximum simulated time, in seconds.
     pub ticks: u8,
-    /// The TTL of all leases. Avoid a whole number of seconds, so that a lease does not end exactly on a one-second tick.
+    /// The TTL of all leases. Avoid a whole number of seconds, so that a lease does not end exactly on a one-second
+    /// tick.
     pub ttl: Duration,
     /// The maximum number of outstanding replies.
     pub pending: usize,
@@ -33,10 +35,11 @@ pub struct Setup {
     pub purges: u8,
     /// Whether the store deletes the record of an unused lock. The store then remembers only the last fencing token.
     pub removes_idle: bool,
-    /// How many fencing tokens the first client requests for each lease. The second client requests twice as many, and so on. With 0,
-    /// each lease has one token.
+    /// How many fencing tokens the first client requests for each lease. The second client requests twice as many, and
+    /// so on. With 0, each lease has one token.
     pub tokens: u32,
-    /// Whether a purge may remove a record whose last token is still ahead of the clock, a second or more after the last write.
+    /// Whether a purge may remove a record whose last token is still ahead of the clock, a second or more after the
+    /// last write.
     pub forgets_tokens: bool,
     /// The maximum error when a client reads the store's clock.
     pub clock_uncertainty: Duration,
@@ -48,14 +51,15 @@ pub struct Setup {
     pub waiters_read: bool,
     /// If `true`, holders never release the lock and waiters never give up. This reduces the number of states.
     pub keeps_lock: bool,
-    /// Whether the first request of an exclusive acquisition is a take, and all its writes but a withdrawal go through the gate. The model
-    /// lets any client pass at any time, because no promise may depend on the gate's order.
+    /// Whether the first request of an exclusive acquisition is a take, and all its writes but a withdrawal go through
+    /// the gate. The model lets any client pass at any time, because no promise may depend on the gate's order.
     pub has_gate: bool,
     /// How many clients hold the lock or wait for it at the start. This reduces the number of states.
     pub queued: usize,
     /// The rule violation to inject, if any.
     pub fault: Option<Fault>,
-    /// Run the slow liveness check on one in this many states, or never if 0. The check verifies that every waiter gets the lock.
+    /// Run the slow liveness check on one in this many states, or never if 0. The check verifies that every waiter
+    /// gets the lock.
     pub liveness_one_in: u64,
 }
 

@@ -100,8 +100,8 @@ fn clock_that_jumps_while_replies_have_no_time() {
         jumps: vec![4_500],
         jump_count: 1,
         replies_have_time: false,
-        // For two TTLs after a clock jump, clients distrust the stored expiry times. This test must therefore run for more than
-        // two TTLs of simulated time.
+        // For two TTLs after a clock jump, clients distrust the stored expiry times. This test must therefore run for
+        // more than two TTLs of simulated time.
         ticks: 4,
         pending: 1,
         keeps_lock: true,

@@ -1,6 +1,6 @@
-//! Uses every public item of each release, by its path and with its signature. Each module has only what its release added. If this
-//! crate does not compile, a change has broken the programs of users: see docs/COMPATIBILITY.md. `cargo xtask released-api` writes the
-//! modules from `7c605ca7` on.
+//! Uses every public item of each release, by its path and with its signature. Each module has only what its release
+//! added. If this crate does not compile, a change has broken the programs of users: see docs/COMPATIBILITY.md. `cargo
+//! xtask released-api` writes the modules from `7c605ca7` on.
 #![allow(warnings, let_underscore_lock, clippy::all)]
 
 #[rustfmt::skip]

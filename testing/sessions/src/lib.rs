@@ -16,8 +16,8 @@ pub async fn eventually(what: &str, mut done: impl AsyncFnMut() -> bool) {
     }
 }
 
-/// Waits until the client knows that its task with this TTL is queued for the lock `k`. The entry is in the store a moment earlier, and an
-/// outage in between would fail the task's first request.
+/// Waits until the client knows that its task with this TTL is queued for the lock `k`. The entry is in the store a
+/// moment earlier, and an outage in between would fail the task's first request.
 pub async fn entry_is_confirmed(locks: &Locks, ttl: Duration) {
     // This task shares the entry, and gets `TimedOut` only if the store has confirmed it (rule T6).
     let lock = locks.lock("k").ttl(ttl).wait_at_most(Duration::from_millis(1));
@@ -101,8 +101,8 @@ pub async fn newer_format_is_refused(locks: &Locks) {
 
 /// Returns the median number of messages for a hand-over. `messages` reads the server's counter.
 ///
-/// A holder begins to watch its own entry after 100 ms (rule V5). So no lock is held while the counter is read, and a round that a busy
-/// machine has made too slow does not count.
+/// A holder begins to watch its own entry after 100 ms (rule V5). So no lock is held while the counter is read, and a
+/// round that a busy machine has made too slow does not count.
 #[allow(clippy::future_not_send, reason = "a test awaits it")]
 pub async fn messages_per_hand_over(clients: [impl LockBackend + Clone; 2], messages: impl Fn() -> u64) -> u64 {
     let clock = Clock::system();
@@ -144,6 +144,7 @@ pub async fn messages_per_hand_over(clients: [impl LockBackend + Clone; 2], mess
         println!("messages per round, with a waiter: {has_waiter}: {costs:?}");
         medians.push(costs[costs.len() / 2]);
     }
-    // The round with a waiter has one more release than a hand-over, and the first acquire. Those make up the other round.
+    // The round with a waiter has one more release than a hand-over, and the first acquire. Those make up the other
+    // round.
     medians[1] - medians[0]
 }

@@ -1,4 +1,5 @@
-//! `cargo xtask faults`: runs the chaos tests on each store, and checks that they detect deliberately injected violations.
+//! `cargo xtask faults`: runs the chaos tests on each store, and checks that they detect deliberately injected
+//! violations.
 
 use crate::install::{build_etcd_server, build_programs, built_program, provide_all};
 use crate::shell::{TaskResult, run};
@@ -28,7 +29,8 @@ pub(crate) struct Faults {
 
 /// The maximum length of a control run, in minutes. Violations occur within seconds.
 const CONTROL_MINUTES: f64 = 0.5;
-/// The stores for control runs, in which workers deliberately ignore lost locks. Violations are rarer in session-based stores.
+/// The stores for control runs, in which workers deliberately ignore lost locks. Violations are rarer in session-based
+/// stores.
 const CONTROL_STORES: [&str; 4] = ["local", "redis", "postgres", "mariadb"];
 /// The store whose tests need a recent etcd version. Linux distributions ship older versions.
 const ETCD_CLUSTER: &str = "etcd-3";

@@ -1,7 +1,7 @@
 //! `cargo xtask lower-bounds`: compiles each published package with the oldest versions of its direct dependencies.
 //!
-//! Cargo's own `-Z direct-minimal-versions` does not fit: it fails if a store's driver needs a newer tokio than our bound, and so would
-//! force that tokio on the users of all stores.
+//! Cargo's own `-Z direct-minimal-versions` does not fit: it fails if a store's driver needs a newer tokio than our
+//! bound, and so would force that tokio on the users of all stores.
 
 use crate::package::{Package, published};
 use crate::shell::{TaskResult, at, cargo, output, root, run, succeeds};
@@ -73,7 +73,8 @@ struct User<'a> {
 }
 
 impl User<'_> {
-    /// Returns the oldest version of each direct dependency that a program can have. Another crate may need more than our bound.
+    /// Returns the oldest version of each direct dependency that a program can have. Another crate may need more than
+    /// our bound.
     fn oldest_versions(&self) -> TaskResult<BTreeMap<&str, Version>> {
         self.write(&BTreeMap::new())?;
         // The flag is unstable, and the variable allows it.
@@ -103,8 +104,8 @@ impl User<'_> {
             .iter()
             .map(|(name, version)| format!("{name} = {{ version = \"={version}\", default-features = false }}"));
         let manifest = format!(
-            "[package]\nname = \"user\"\nedition = \"2024\"\n\n[workspace]\n\n[profile.dev]\ndebug = false\nincremental = false\n\n\
-             [dependencies]\n{} = {{ path = {:?}, features = {:?} }}\n{}\n",
+            "[package]\nname = \"user\"\nedition = \"2024\"\n\n[workspace]\n\n[profile.dev]\ndebug = \
+             false\nincremental = false\n\n[dependencies]\n{} = {{ path = {:?}, features = {:?} }}\n{}\n",
             self.package.name,
             self.package.folder(),
             self.features(),
@@ -115,7 +116,8 @@ impl User<'_> {
         std::fs::write(self.folder.join("Cargo.toml"), manifest).map_err(at(&self.folder))
     }
 
-    /// Returns the features that use more of other projects' crates. The rest only pass a feature on to another package of ours.
+    /// Returns the features that use more of other projects' crates. The rest only pass a feature on to another package
+    /// of ours.
     fn features(&self) -> Vec<&str> {
         let is_foreign = |enabled: &str| enabled.contains([':', '/']) && !enabled.starts_with("dlock");
         let features = self.package.manifest["features"].as_object().into_iter().flatten();

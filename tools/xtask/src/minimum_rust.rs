@@ -9,7 +9,8 @@ use std::process::Command;
 /// Some features of these packages need a newer version of Rust than the package itself.
 const WITH_NEWER_FEATURES: [&str; 5] = ["dlocks", "dlock-cli", "dlock-credentials", "dlock-firestore", "dlock-cosmos"];
 
-/// Checks that no dependency needs a newer version of Rust than the package that uses it. This function reads only manifests.
+/// Checks that no dependency needs a newer version of Rust than the package that uses it. This function reads only
+/// manifests.
 pub(crate) fn check_dependencies() -> TaskResult {
     let metadata = metadata(&["--all-features"])?;
     let packages = metadata["packages"].as_array().into_iter().flatten();
@@ -18,7 +19,8 @@ pub(crate) fn check_dependencies() -> TaskResult {
     let nodes = metadata["resolve"]["nodes"].as_array().into_iter().flatten();
     let nodes: HashMap<&str, &Value> = nodes.filter_map(|node| Some((node["id"].as_str()?, node))).collect();
     let mut problems = Vec::new();
-    // The clouds' libraries need a newer Rust. Without its features, `dlock-credentials` has only the dependencies of `dlock-http`.
+    // The clouds' libraries need a newer Rust. Without its features, `dlock-credentials` has only the dependencies of
+    // `dlock-http`.
     for package in published()?.into_iter().filter(|package| package.name != "dlock-credentials") {
         let mut pending = vec![package.id.as_str()];
         let mut seen = pending.clone();

@@ -24,7 +24,8 @@ impl Package {
         self.manifest["dependencies"].as_array().into_iter().flatten()
     }
 
-    /// Whether the registry must have `other` before it accepts this package. Cargo leaves out a dependency without a version.
+    /// Whether the registry must have `other` before it accepts this package. Cargo leaves out a dependency without a
+    /// version.
     fn needs(&self, other: &Self) -> bool {
         self.dependencies().any(|dependency| dependency["name"] == other.name.as_str() && dependency["req"] != "*")
     }
@@ -101,7 +102,8 @@ async fn main() -> dlocks::Result<()> {
 }
 "#;
 
-/// Packages all crates, and runs a service that uses them. If `full` is `true`, also runs the doctests of every package.
+/// Packages all crates, and runs a service that uses them. If `full` is `true`, also runs the doctests of every
+/// package.
 pub(crate) fn package(full: bool) -> TaskResult {
     if full {
         crate::install::provide_all(&["protoc"])?;
@@ -126,14 +128,13 @@ pub(crate) fn package(full: bool) -> TaskResult {
     }
     // Use the local packages instead of those from the registry.
     let workspace = format!(
-        "[workspace]\nresolver = \"3\"\nmembers = [\"program\"{members}]\n\n[patch.crates-io]\n{patches}\n\
-         [profile.dev]\ndebug = false\n"
+        "[workspace]\nresolver = \"3\"\nmembers = \
+         [\"program\"{members}]\n\n[patch.crates-io]\n{patches}\n[profile.dev]\ndebug = false\n"
     );
     let dlocks = packages.iter().find(|package| package.name == "dlocks").ok_or("dlocks is not published")?;
     let program = format!(
-        "[package]\nname = \"program\"\nedition = \"2024\"\n\n[dependencies]\n\
-         dlocks = {{ version = \"={}\", features = [\"redis\"] }}\n\
-         tokio = {{ version = \"1\", features = [\"macros\", \"rt\", \"sync\"] }}\n",
+        "[package]\nname = \"program\"\nedition = \"2024\"\n\n[dependencies]\ndlocks = {{ version = \"={}\", features \
+         = [\"redis\"] }}\ntokio = {{ version = \"1\", features = [\"macros\", \"rt\", \"sync\"] }}\n",
         dlocks.version
     );
     let lock_file = root().join("Cargo.lock");
@@ -167,8 +168,9 @@ mod tests {
     #[test]
     fn each_package_has_keywords_and_categories_that_the_registry_accepts() {
         // Before you add a category, look it up in the registry's list.
-        let known = "asynchronous authentication command-line-utilities concurrency database development-tools::profiling \
-                     development-tools::testing filesystem network-programming web-programming::http-client";
+        let known = "asynchronous authentication command-line-utilities concurrency database \
+                     development-tools::profiling development-tools::testing filesystem network-programming \
+                     web-programming::http-client";
         let is_category = |word: &str| known.split(' ').any(|slug| slug == word);
         let is_keyword = |word: &str| word.len() <= 20 && word.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
         for package in super::published().unwrap() {

@@ -60,8 +60,8 @@ pub(crate) fn lint() -> TaskResult {
 /// Runs rustdoc on the workspace, and checks its pages.
 fn check_rustdoc() -> TaskResult {
     let folder = target_folder()?.join("lints");
-    // rustdoc links to another crate only if that crate's folder exists. Cargo documents the crates in any order, and removes each folder
-    // until its crate is done. So all folders exist beforehand, and one rustdoc runs at a time.
+    // rustdoc links to another crate only if that crate's folder exists. Cargo documents the crates in any order, and
+    // removes each folder until its crate is done. So all folders exist beforehand, and one rustdoc runs at a time.
     for package in published()? {
         let pages = folder.join("doc").join(package.name.replace('-', "_"));
         std::fs::create_dir_all(&pages).map_err(at(&pages))?;
@@ -81,13 +81,13 @@ fn clippy(arguments: &[&str]) -> TaskResult {
 ///
 /// This also checks that the code compiles for macOS. A separate check for macOS would compile all dependencies again.
 fn check_features() -> TaskResult {
-    // Check `dlocks` together with all `dlock-*` crates. Cargo then uses the same dependencies for every feature, and compiles
-    // them only once. `cargo xtask minimum-rust` compiles each store separately.
+    // Check `dlocks` together with all `dlock-*` crates. Cargo then uses the same dependencies for every feature, and
+    // compiles them only once. `cargo xtask minimum-rust` compiles each store separately.
     let stores = published()?.into_iter().map(|package| package.name).filter(|name| name.starts_with("dlock-"));
     let packages: Vec<_> = stores.flat_map(|name| ["--package".to_owned(), name]).collect();
     for feature in drivers().into_keys().chain(["", "s3", "metrics"]) {
-        // Always enable the default storage providers of `dlock-object`. If no provider is enabled, clippy warns that their
-        // shared code is unused.
+        // Always enable the default storage providers of `dlock-object`. If no provider is enabled, clippy warns that
+        // their shared code is unused.
         let features = format!("dlock-object/default,{feature}");
         let mut clippy = cargo(&["clippy", "--quiet", "--package", "dlocks"]);
         compile_for(MACOS, &mut clippy);
@@ -113,7 +113,8 @@ fn check_windows() -> TaskResult {
 
 /// Configures a command to check the code for another platform.
 ///
-/// `cargo check` does not need compiled C code. Build scripts therefore get the no-op program `true` as their C compiler.
+/// `cargo check` does not need compiled C code. Build scripts therefore get the no-op program `true` as their C
+/// compiler.
 fn compile_for(target: &str, command: &mut Command) {
     for tool in ["CC", "CXX", "AR", "RANLIB"] {
         command.env(format!("{tool}_{}", target.replace('-', "_")), "true");
@@ -124,7 +125,8 @@ fn compile_for(target: &str, command: &mut Command) {
 
 /// Checks the licences, versions and sources of all dependencies. Also checks for known vulnerabilities.
 ///
-/// If the advisory database can't be downloaded, the check fails on GitHub Actions. Elsewhere, it only prints a warning.
+/// If the advisory database can't be downloaded, the check fails on GitHub Actions. Elsewhere, it only prints a
+/// warning.
 fn check_licences_and_advisories() -> TaskResult {
     let program = conda_tool("cargo-deny")?;
     let deny =
@@ -156,8 +158,8 @@ fn check_drivers() -> TaskResult {
     Ok(())
 }
 
-/// Checks that all stores use rustls with ring. The only exception is the `zk-tls` feature, which needs another library and is not part of
-/// `full`.
+/// Checks that all stores use rustls with ring. The only exception is the `zk-tls` feature, which needs another library
+/// and is not part of `full`.
 fn check_tls_libraries() -> TaskResult {
     let dependencies = dependencies("full")?;
     let others = ["aws-lc-sys", "boring-sys", "native-tls", "openssl-sys"];

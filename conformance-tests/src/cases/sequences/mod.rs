@@ -190,8 +190,8 @@ impl Model<'_> {
         }
     }
 
-    /// Whether the case may break this entry. With sessions, the client that owns the entry must have no waiters, because that client
-    /// may not notice the removal until its next keep-alive (rule V5).
+    /// Whether the case may break this entry. With sessions, the client that owns the entry must have no waiters,
+    /// because that client may not notice the removal until its next keep-alive (rule V5).
     fn may_break(&self, entry: &Entry) -> bool {
         self.context.capabilities.lifetime == Lifetime::Lease
             || self.queue.iter().all(|waiter| waiter.entry.client != entry.client)
@@ -330,7 +330,8 @@ impl Model<'_> {
                 self.cancel(waiter).await;
             }
             1 => {
-                // dlock-core withdraws a request after `acquire` has failed. `acquire` is not cancel-safe, so let it return first.
+                // dlock-core withdraws a request after `acquire` has failed. `acquire` is not cancel-safe, so let it
+                // return first.
                 let Entry { client, request, .. } = entry;
                 let (client, request) = (self.clients[*client].clone(), request.clone());
                 self.cancel(waiter).await;
@@ -363,7 +364,10 @@ impl Model<'_> {
                 other => {
                     let call = if holder.entry.may_wait { "acquire" } else { "try_acquire" };
                     let (mode, position, count) = (holder.entry.request.mode(), index + 1, self.holders.len() + 1);
-                    self.fail(&format!("a repeated {call} ({mode}) by holder {position} of {count} must return the holder's own lease, not {other:?}"))
+                    self.fail(&format!(
+                        "a repeated {call} ({mode}) by holder {position} of {count} must return the holder's own \
+                         lease, not {other:?}"
+                    ))
                 }
             }
         }

@@ -49,7 +49,8 @@ fn find(bytes: &[u8], what: &[u8]) -> Option<usize> {
     bytes.windows(what.len()).position(|part| part == what)
 }
 
-/// Returns the lengths of the first message's head and body, or `None` if the head is incomplete. A chunked body has no length.
+/// Returns the lengths of the first message's head and body, or `None` if the head is incomplete. A chunked body has no
+/// length.
 fn head(bytes: &[u8]) -> Option<(usize, Option<usize>)> {
     let length = find(bytes, b"\r\n\r\n")? + 4;
     let head = String::from_utf8_lossy(&bytes[..length]).to_ascii_lowercase();

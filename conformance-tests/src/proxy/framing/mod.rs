@@ -81,8 +81,8 @@ pub(super) enum ServerUnit {
     ReplyEnd(u64),
 }
 
-/// Splits the data of one connection into messages. Each method returns the first message in `bytes`, or `None` if that message is
-/// incomplete.
+/// Splits the data of one connection into messages. Each method returns the first message in `bytes`, or `None` if that
+/// message is incomplete.
 pub(super) trait ProtocolParser: Send {
     fn next_from_client(&mut self, bytes: &[u8]) -> Option<ClientUnit>;
     fn next_from_server(&mut self, bytes: &[u8]) -> Option<(usize, ServerUnit)>;

@@ -7,7 +7,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 #[derive(Debug)]
 pub(super) struct Nats;
 
-/// Returns the fields in the message's first line, and the message's length. Returns `None` if the message is incomplete.
+/// Returns the fields in the message's first line, and the message's length. Returns `None` if the message is
+/// incomplete.
 fn message(bytes: &[u8]) -> Option<(Vec<&str>, usize)> {
     let end = bytes.windows(2).position(|pair| pair == b"\r\n")?;
     let words: Vec<_> = std::str::from_utf8(&bytes[..end]).unwrap_or_default().split_ascii_whitespace().collect();

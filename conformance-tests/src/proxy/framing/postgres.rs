@@ -59,7 +59,8 @@ impl ProtocolParser for Postgres {
                                 ..ClientUnit::default()
                             });
                         }
-                        // `Parse`, `Bind`, `Describe`, `Execute` and `Close` are parts of a request, which ends with `Sync`.
+                        // `Parse`, `Bind`, `Describe`, `Execute` and `Close` are parts of a request, which ends with
+                        // `Sync`.
                         b'P' | b'B' | b'D' | b'E' | b'C' => {}
                         _ => return Some(ClientUnit { length: end, request: None, ..ClientUnit::default() }),
                     }

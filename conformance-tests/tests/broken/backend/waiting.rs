@@ -157,7 +157,8 @@ impl Backend {
             }
             Some(Flaw::QueuedReportedOnce) => {
                 let answer = if self.has_failed.load(Ordering::SeqCst) {
-                    // Use a new `Request`, so that dlock-core never learns that the store has confirmed the queue entry.
+                    // Use a new `Request`, so that dlock-core never learns that the store has confirmed the queue
+                    // entry.
                     let unknown = Request::new(sent.key().clone()).with_ttl(sent.ttl());
                     self.inner.acquire(&unknown.with_op_timeout(sent.op_timeout())).await
                 } else {

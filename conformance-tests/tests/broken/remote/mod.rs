@@ -1,4 +1,5 @@
-//! A record store on a TCP server, with a protocol that the suite does not know, and the harness that the guide recommends.
+//! A record store on a TCP server, with a protocol that the suite does not know, and the harness that the guide
+//! recommends.
 
 mod client;
 mod purge;

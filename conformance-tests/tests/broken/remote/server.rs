@@ -1,4 +1,5 @@
-//! The server. Each request and each reply is a line of fields, separated by tabs. A reply begins with the server's time.
+//! The server. Each request and each reply is a line of fields, separated by tabs. A reply begins with the server's
+//! time.
 
 use super::Flaw;
 use std::collections::BTreeMap;

@@ -116,7 +116,8 @@ impl Store {
         Self { flaw, shared: Arc::new(shared), notifier: WaiterNotifier::default(), lag: Duration::ZERO }
     }
 
-    /// Returns the store for a client behind a proxy. With [`Flaw::ClockSentAfterReply`], its clock readings are 250 ms behind.
+    /// Returns the store for a client behind a proxy. With [`Flaw::ClockSentAfterReply`], its clock readings are 250 ms
+    /// behind.
     pub(crate) fn behind_proxy(&self) -> Self {
         let lag = if self.has(Flaw::ClockSentAfterReply) { Duration::from_millis(250) } else { Duration::ZERO };
         Self { lag, ..self.clone() }
@@ -226,8 +227,8 @@ impl Store {
         self.shared.added_permits.load(Ordering::SeqCst)
     }
 
-    /// The modes of all holders in the lock's record, including expired holders. With [`Flaw::ExpiredWaitersDisagree`], returns
-    /// the modes of all waiters instead.
+    /// The modes of all holders in the lock's record, including expired holders. With [`Flaw::ExpiredWaitersDisagree`],
+    /// returns the modes of all waiters instead.
     pub(crate) fn modes(&self, key: &LockKey) -> Vec<Mode> {
         let row = self.with(|table| table.rows.get(key.as_str()).cloned());
         let record = row.and_then(|row| Record::decode(row.record.as_bytes()).ok()).unwrap_or_default();
@@ -359,8 +360,8 @@ impl Store {
         if self.has(Flaw::RefusedWriteLeavesATrace) {
             self.check_refusal()?;
         }
-        // If the injected bug has changed the record, the client's cached copy is wrong. So return an incorrect version number on
-        // purpose: the client's next write then fails, and the client reads the record again.
+        // If the injected bug has changed the record, the client's cached copy is wrong. So return an incorrect version
+        // number on purpose: the client's next write then fails, and the client reads the record again.
         let told = if next == change.next { version } else { version.wrapping_sub(1) };
         self.notify(key, &before, &next);
         if self.has(Flaw::WakesOtherQueues) {

@@ -59,7 +59,8 @@ impl Store {
             let is_used =
                 |found: &Result<(_, Snapshot<u64>)>| !found.as_ref().is_ok_and(|(_, row)| row.record.is_idle());
             let page: Vec<_> = match store.flaw {
-                // Remove unused records only after choosing the page. If no record is left, the empty page ends the list.
+                // Remove unused records only after choosing the page. If no record is left, the empty page ends the
+                // list.
                 Some(Flaw::ListEndsAtEmptyPage) => found.skip(offset).take(50).filter(is_used).collect(),
                 _ => found.filter(is_used).skip(offset).take(50).collect(),
             };

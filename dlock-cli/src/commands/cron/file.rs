@@ -7,7 +7,8 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Reading the path again also finds a file that was replaced, or a link that leads elsewhere, as in a ConfigMap of Kubernetes.
+/// Reading the path again also finds a file that was replaced, or a link that leads elsewhere, as in a ConfigMap of
+/// Kubernetes.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// A file is empty while `generate > crontab` runs. So it must be seen empty this often, which takes a minute.
 const LOOKS_AT_EMPTY: u32 = 60;

@@ -1,7 +1,8 @@
 //! [`Fleet`]: retires the jobs that no living replica has, so that they raise no alarm.
 //!
-//! Each replica holds the shared lock [`REPLICAS`], whose label begins with a fingerprint of the replica's keys. While the fingerprints
-//! differ, as in a rollout, nothing is retired. Once they agree, a job that this replica lacks has left the whole fleet.
+//! Each replica holds the shared lock [`REPLICAS`], whose label begins with a fingerprint of the replica's keys. While
+//! the fingerprints differ, as in a rollout, nothing is retired. Once they agree, a job that this replica lacks has
+//! left the whole fleet.
 
 use crate::commands::jobs::REPLICAS;
 use crate::crontab::KEYS;
@@ -18,7 +19,8 @@ const LOOK_EVERY: Duration = Duration::from_secs(15);
 const LOOK_IN_ROLLOUT: Duration = Duration::from_secs(2);
 /// A replica replaces its hold this often, so that no alert takes it for a holder that hangs.
 const LONGEST_HOLD: Duration = Duration::from_secs(600);
-/// Replicas of release 6 don't hold the lock, and each of their runs makes a job due again. So it is retired repeatedly for this long.
+/// Replicas of release 6 don't hold the lock, and each of their runs makes a job due again. So it is retired repeatedly
+/// for this long.
 const ROLLOUT: Duration = Duration::from_secs(3_600);
 
 /// The jobs that this replica shares with others, by their keys.
@@ -55,7 +57,8 @@ struct Member {
     hold: Option<LockGuard>,
     /// When the hold is replaced.
     join_at: Moment,
-    /// When this replica checks its own jobs. Another one may have retired them just before it could see this one's hold.
+    /// When this replica checks its own jobs. Another one may have retired them just before it could see this one's
+    /// hold.
     reinstate_at: Moment,
     others: Others,
     /// Each key that this replica has retired, and when its rollout is over.
@@ -109,7 +112,8 @@ impl Member {
         }
     }
 
-    /// Takes a new hold if one is due. The earlier hold ends only afterwards, so that the others never miss this replica.
+    /// Takes a new hold if one is due. The earlier hold ends only afterwards, so that the others never miss this
+    /// replica.
     async fn join(&mut self) -> dlocks::Result<()> {
         let clock = self.locks.clock();
         let is_valid = |hold: &Option<LockGuard>| hold.as_ref().is_some_and(|hold| hold.is_valid());
@@ -148,7 +152,8 @@ impl Member {
             (Some(replica), _) => {
                 self.others = Others::Differ;
                 messages::queue(&format!(
-                    "the replica {} has other jobs, so none is retired for now; unless this is a rollout, give each crontab its own prefix",
+                    "the replica {} has other jobs, so none is retired for now; unless this is a rollout, give each \
+                     crontab its own prefix",
                     text::holder_name(&replica)
                 ));
             }

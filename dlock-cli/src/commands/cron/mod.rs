@@ -69,8 +69,8 @@ async fn start(store: &StoreArgs, args: &CronArgs) -> Result<(File, Replica), Fa
     };
     let prefix = store.prefix.as_deref().or(url.param("prefix")).unwrap_or_default();
     if prefix.is_empty() {
-        let message = "`dlock cron` needs a prefix, so that two applications with the same line don't take each other's runs; \
-                       add --prefix APPLICATION, or prefix=APPLICATION to the URL";
+        let message = "`dlock cron` needs a prefix, so that two applications with the same line don't take each \
+                       other's runs; add --prefix APPLICATION, or prefix=APPLICATION to the URL";
         return Err(Failure::new(USAGE, message));
     }
     messages::leave_out_prefix(prefix);
@@ -86,7 +86,8 @@ async fn start(store: &StoreArgs, args: &CronArgs) -> Result<(File, Replica), Fa
     Ok((file, replica))
 }
 
-/// A wrong URL or password fails at once. If the store is down, the jobs wait for it, and the lines for every replica run.
+/// A wrong URL or password fails at once. If the store is down, the jobs wait for it, and the lines for every replica
+/// run.
 async fn connect(store: &StoreArgs, mut config: Config) -> Result<Locks, Failure> {
     match store::connect_with(store, &config, messages::queue).await {
         Err(failure) if failure.is_outage() => {

@@ -51,7 +51,8 @@ impl Order {
         );
         let distance = |time: SystemTime| own.duration_since(time).unwrap_or_default();
         let end = Instant::now() + distance(*first);
-        // The wait for each line begins when that line's own wait ends. Otherwise, two close lines would start together behind a long one.
+        // The wait for each line begins when that line's own wait ends. Otherwise, two close lines would start together
+        // behind a long one.
         for (time, peer) in &earlier {
             if !self.wait_for(peer, *time, distance(*time), end).await {
                 log(line, &format!("warning: the job waits no longer for {}, which has not finished", peer.key));
@@ -75,7 +76,8 @@ impl Order {
         earlier
     }
 
-    /// Gives the peer's run for `time` a head start of at most `distance`. Returns `false` if that run is still open then, or at `end`.
+    /// Gives the peer's run for `time` a head start of at most `distance`. Returns `false` if that run is still open
+    /// then, or at `end`.
     async fn wait_for(&self, peer: &Peer, time: SystemTime, distance: Duration, end: Instant) -> bool {
         let began = Instant::now();
         loop {

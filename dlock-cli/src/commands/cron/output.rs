@@ -1,6 +1,7 @@
 //! `--tag-output`: puts a job's key before each line that its command prints.
 //!
-//! Each stream has a thread. So a reader that stalls blocks the commands, as it does without tags, but neither renewals nor signals.
+//! Each stream has a thread. So a reader that stalls blocks the commands, as it does without tags, but neither renewals
+//! nor signals.
 
 use crate::supervisor::Output;
 use std::io::{self, BufRead, BufReader, Read, Write};

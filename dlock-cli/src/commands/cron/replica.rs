@@ -17,7 +17,8 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-/// How many runs of a job with `overlap` one replica may have. A command that always hangs must not exhaust the machine.
+/// How many runs of a job with `overlap` one replica may have. A command that always hangs must not exhaust the
+/// machine.
 const MOST_OVERLAPPING: usize = 100;
 
 pub(super) struct Replica {
@@ -111,7 +112,8 @@ impl Replica {
         let job = if line.schedules.is_empty() { job.once_for("start") } else { job.schedule(union(&line.schedules)?) };
         let job = match line.options.attempts {
             Some(limit) => job.attempts(limit),
-            // The command starts after its beginning is recorded. That uses up the only attempt, whatever happens next (rule N5).
+            // The command starts after its beginning is recorded. That uses up the only attempt, whatever happens next
+            // (rule N5).
             None if line.options.may_overlap => job.attempts(1),
             None => job,
         };
@@ -186,8 +188,8 @@ impl Gate {
         let line = locked(&self.present).clone();
         if line.options.may_overlap && self.room.available_permits() == 0 {
             let message = format!(
-                "warning: this replica leaves {} to others, because {MOST_OVERLAPPING} of its earlier runs still work; \
-                 `# dlock: timeout=DURATION` ends runs that hang",
+                "warning: this replica leaves {} to others, because {MOST_OVERLAPPING} of its earlier runs still \
+                 work; `# dlock: timeout=DURATION` ends runs that hang",
                 text::time(time.scheduled_at)
             );
             log(&line, &message);

@@ -56,7 +56,8 @@ enum Outcome {
 }
 
 impl Run {
-    /// Only the command's own status and its timeout are a success or a failure. Whatever else ends it, another replica may run it again.
+    /// Only the command's own status and its timeout are a success or a failure. Whatever else ends it, another replica
+    /// may run it again.
     pub(super) async fn carry_out(&mut self) -> End {
         let started = self.locks.clock().now();
         match self.held.scheduled_at() {

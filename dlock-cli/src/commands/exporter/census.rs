@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
 use std::time::{Duration, Instant, SystemTime};
 
-/// How many of the longest holds, and of the longest waits, the exporter names. It also names the longest of each group.
+/// How many of the longest holds, and of the longest waits, the exporter names. It also names the longest of each
+/// group.
 const MOST_NAMED: usize = 10;
 
 pub(super) struct Census {
@@ -75,8 +76,8 @@ impl Census {
         let name = self.groups.of(&lock.key, Instant::now());
         let mut age = |id: &HolderId, is_holder: bool, since: Option<SystemTime>| {
             let hash = self.hasher.hash_one((&lock.key, id, is_holder));
-            // What the last listing lacked began later. That corrects a holder's slow clock, and stores that report when a holder began
-            // to wait.
+            // What the last listing lacked began later. That corrects a holder's slow clock, and stores that report
+            // when a holder began to wait.
             let first_seen = || since.unwrap_or(now).min(now).max(self.listed_at.unwrap_or(SystemTime::UNIX_EPOCH));
             let began = self.began.get(&hash).copied().unwrap_or_else(first_seen);
             count.began.insert(hash, began);
@@ -103,7 +104,8 @@ impl Census {
             let Some((time, label)) = found else { continue };
             *longest = time.max(*longest);
             let place = named.partition_point(|other| other.time >= time);
-            // A listing may repeat a lock that was free for a moment, and Prometheus refuses a series that appears twice.
+            // A listing may repeat a lock that was free for a moment, and Prometheus refuses a series that appears
+            // twice.
             if time >= self.name_after
                 && (place < MOST_NAMED || time == *longest)
                 && named.iter().all(|other| other.key != lock.key.as_str())

@@ -27,7 +27,8 @@ const OF_JOBS: [(&str, &str, Flag); 3] = [
     ("job_paused", "Whether an operator has paused the job", |job| job.is_paused),
 ];
 
-/// `count` is `None` if the store could not be read. The page then has no series of locks, because zeros would end their alerts.
+/// `count` is `None` if the store could not be read. The page then has no series of locks, because zeros would end
+/// their alerts.
 pub(super) fn page(count: Option<&Count>, took: Duration) -> String {
     let mut page = Page(String::new());
     let now = timestamp(SystemTime::now());

@@ -55,7 +55,8 @@ impl Groups {
     }
 }
 
-/// Like [`LockKey::pattern`], but the first word says what kind of lock it is. So `k8s` and `db1` stay, and `order12345` becomes `order*`.
+/// Like [`LockKey::pattern`], but the first word says what kind of lock it is. So `k8s` and `db1` stay, and
+/// `order12345` becomes `order*`.
 fn pattern(key: &LockKey) -> String {
     let pattern = key.pattern();
     let text = key.as_str();

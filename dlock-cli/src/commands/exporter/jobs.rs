@@ -15,7 +15,8 @@ pub(super) struct Jobs {
     pub(super) running: HashSet<LockKey>,
 }
 
-/// The order of the fields puts the failed, missed, paused and the most overdue jobs first, so that they always have series.
+/// The order of the fields puts the failed, missed, paused and the most overdue jobs first, so that they always have
+/// series.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Job {
     is_fine: bool,

@@ -14,9 +14,9 @@ use tokio::sync::{Notify, watch};
 const PATIENCE: Duration = Duration::from_secs(8);
 /// After a failure, the exporter reads again this soon, even if its interval is longer.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
-const SEARCHING: &str = "the store has many other keys, so locks appear only as a slow search finds them; \
-                         give the locks a prefix, or a database of their own, but clients with different \
-                         prefixes or databases don't exclude each other";
+const SEARCHING: &str = "the store has many other keys, so locks appear only as a slow search finds them; give the \
+                         locks a prefix, or a database of their own, but clients with different prefixes or databases \
+                         don't exclude each other";
 
 #[derive(Clone)]
 pub(super) struct Reader {
@@ -81,7 +81,8 @@ impl Reading {
 async fn read(locks: &Locks, census: &mut Census, pace: &Pace) -> dlocks::Result<Count> {
     let mut count = census.begin(SystemTime::now());
     let mut all = locks.list("");
-    // Only the jobs tell which waiters are standbys. On Redis, the listing of locks must come first, because it finds the jobs.
+    // Only the jobs tell which waiters are standbys. On Redis, the listing of locks must come first, because it finds
+    // the jobs.
     let mut awaited = Vec::new();
     while let Some(lock) = all.next().await {
         match lock {

@@ -56,7 +56,8 @@ impl Ending<'_> {
         Ok(())
     }
 
-    /// Waits until the time is over or a signal ends it. If `lost` resolves first, prints its message and returns `false`.
+    /// Waits until the time is over or a signal ends it. If `lost` resolves first, prints its message and returns
+    /// `false`.
     async fn stay(&self, until: Moment, lost: impl Future<Output = String> + Send, signals: &mut Signals) -> bool {
         let clock = self.taken.locks.clock();
         if self.plan.verbose {
@@ -76,7 +77,8 @@ impl Ending<'_> {
         }
     }
 
-    /// Releases the locks, or leaves them in the store until `kept_until`. Returns whether the store has confirmed that.
+    /// Releases the locks, or leaves them in the store until `kept_until`. Returns whether the store has confirmed
+    /// that.
     async fn release(&mut self, kept_until: Option<Moment>, signals: &mut Signals) -> Result<bool, Failure> {
         let guards = std::mem::take(&mut self.taken.guards);
         if kept_until.is_none() {
@@ -96,8 +98,8 @@ impl Ending<'_> {
                     return Err(lost(key, error.lost_cause().unwrap_or(LostCause::Expired)));
                 }
                 _ if is_ticket => {}
-                // The command finished while the lock was held, so a failed release does not change the exit status. The library has
-                // already warned about a lock that it could not keep.
+                // The command finished while the lock was held, so a failed release does not change the exit status.
+                // The library has already warned about a lock that it could not keep.
                 (Err(_), Some(_)) => {}
                 (Err(error), None) => messages::queue(&format!("{}; the lock is free after its TTL", error.chain())),
                 _ if !self.plan.verbose => {}
@@ -110,7 +112,8 @@ impl Ending<'_> {
         }
         if !is_confirmed && is_ticket {
             messages::queue(&format!(
-                "the store has not confirmed the end of this step under {}; `dlock release` may wait for the step's TTL",
+                "the store has not confirmed the end of this step under {}; `dlock release` may wait for the step's \
+                 TTL",
                 self.taken.name()
             ));
         }

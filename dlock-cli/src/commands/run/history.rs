@@ -72,8 +72,8 @@ pub(super) fn report_done(key: &str, run: &JobRun, plan: &Plan) {
     }
 }
 
-/// Returns whether the store has recorded a success. Fails only if the lock turns out to be lost. The work is over, so no other error
-/// changes the exit status.
+/// Returns whether the store has recorded a success. Fails only if the lock turns out to be lost. The work is over, so
+/// no other error changes the exit status.
 pub(super) async fn record(
     mut job: JobGuard,
     outcome: &Result<Outcome, Failure>,

@@ -104,7 +104,8 @@ impl Plan {
         self.skip_code == 0 && !self.verbose
     }
 
-    /// The time of `--at-least`, if the store keeps the lock after the job. It then shows a finished job, and no holder.
+    /// The time of `--at-least`, if the store keeps the lock after the job. It then shows a finished job, and no
+    /// holder.
     pub(super) fn parked_for(&self, locks: &Locks) -> Option<Duration> {
         let AtLeast { time, exits_early, .. } = self.at_least?;
         let fits = self.mode == Mode::Exclusive && time <= locks.capabilities().ttl.max;
@@ -144,7 +145,8 @@ impl Plan {
             let grace = text::duration(grace);
             let limit = text::duration(longest / 3);
             let message = format!(
-                "--grace {grace} is more than a third of {option}; write at most {limit}, or a longer --ttl or --max-hold"
+                "--grace {grace} is more than a third of {option}; write at most {limit}, or a longer --ttl or \
+                 --max-hold"
             );
             return Err(Failure::new(USAGE, message));
         }
@@ -199,7 +201,8 @@ fn check(args: &RunArgs) -> Result<(), Failure> {
     let outwaits = |least: Duration| !args.limit.try_once && args.limit.wait.is_none_or(|wait| wait >= least);
     if !args.any && args.at_least.is_some_and(|least| !least.is_zero() && outwaits(least)) {
         print_message(
-            "with --at-least but without --try, every machine waits for its turn and then runs the command; add --try to run it once",
+            "with --at-least but without --try, every machine waits for its turn and then runs the command; add --try \
+             to run it once",
         );
     }
     Ok(())

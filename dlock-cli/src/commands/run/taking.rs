@@ -109,7 +109,8 @@ async fn take_keys(
     Ok(Continue(Taken { locks, guards, named, outer, job, settings, max_hold, started }))
 }
 
-/// Checks the wanted locks that the jobs around this command hold. Their supervisors end this command too if they lose one.
+/// Checks the wanted locks that the jobs around this command hold. Their supervisors end this command too if they lose
+/// one.
 fn reenter<'a>(
     mut own: Vec<(&'a str, Holding)>,
     wanted: &mut Wanted<'a>,
@@ -117,7 +118,8 @@ fn reenter<'a>(
 ) -> Result<Vec<(&'a str, Holding)>, Failure> {
     if let Some(((key, _), option)) = own.first().zip(keys.needing_own_lock) {
         let message = format!(
-            "this command already runs under the lock {key:?}; give {option} to the outer `dlock run`, or use another key"
+            "this command already runs under the lock {key:?}; give {option} to the outer `dlock run`, or use another \
+             key"
         );
         return Err(Failure::new(USAGE, message));
     }

@@ -1,4 +1,5 @@
-//! Tests certificates and keys as editors and secret stores save them, against servers that demand a client certificate.
+//! Tests certificates and keys as editors and secret stores save them, against servers that demand a client
+//! certificate.
 
 use super::{User, expect};
 use dlock_fixtures::{Server, free_port};
@@ -38,14 +39,7 @@ fn start(user: &User, command: &str) -> (Server, u16) {
     let port = free_port();
     let command = command.replace("{home}", user.home.path().to_str().unwrap()).replace("{port}", &port.to_string());
     let is_up = move || std::net::TcpStream::connect(("127.0.0.1", port)).is_ok();
-    (
-        Server::start(
-            command.split_whitespace().map(String::from).collect(),
-            "see docs/CONTRIBUTING.md",
-            is_up,
-        ),
-        port,
-    )
+    (Server::start(command.split_whitespace().map(String::from).collect(), "see docs/CONTRIBUTING.md", is_up), port)
 }
 
 /// The ways in which a PEM text gets saved.
@@ -60,7 +54,8 @@ fn saved_forms(pem: &str) -> Vec<Vec<u8>> {
     ]
 }
 
-/// `url` ends with `?` or `&`. `sends_version_1` says whether the store's driver can send a certificate of X.509 version 1.
+/// `url` ends with `?` or `&`. `sends_version_1` says whether the store's driver can send a certificate of X.509
+/// version 1.
 fn check_files(user: &User, url: &str, sends_version_1: bool) {
     let with = |ca: &str, cert: &str, key: &str| {
         let (code, text) = user.try_lock(&format!("{url}ca={ca}&cert={cert}&key={key}"));

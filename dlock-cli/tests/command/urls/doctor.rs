@@ -121,7 +121,8 @@ fn redis_shard_that_is_out_of_reach_is_named() {
     let announced = free_port().to_string();
     let hidden = &cluster.servers[cluster.primary_of(&key, 0).unwrap()];
     hidden.expect_ok(&["CONFIG", "SET", "cluster-announce-port", &announced]);
-    // A node learns the new port with the next ping, which `MEET` brings forward. The client may ask any node for the map.
+    // A node learns the new port with the next ping, which `MEET` brings forward. The client may ask any node for the
+    // map.
     for other in cluster.servers.iter().filter(|other| other.port() != hidden.port()) {
         let bus_port = other.command(&["CONFIG", "GET", "cluster-port"]);
         hidden.expect_ok(&[

@@ -1,7 +1,7 @@
 //! Runs the rows of `forms.tsv`.
 //!
-//! If `DLOCK_TEST_RELEASED` names the `dlock` of a release, each row also checks that the two versions never both get a lock under the
-//! same setting.
+//! If `DLOCK_TEST_RELEASED` names the `dlock` of a release, each row also checks that the two versions never both get a
+//! lock under the same setting.
 
 use super::{DLOCK, SECRET, TRY, User, ran};
 use dlock_fixtures::{Certificate, RedisOptions, RedisServer};

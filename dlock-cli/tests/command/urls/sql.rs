@@ -73,10 +73,10 @@ async fn a_read_is_repeated_after_a_serialization_failure() {
     locks.lock("k").acquire().await.unwrap().release().await.unwrap();
     // Real failures depend on timing, so a row policy raises them: two of three reads fail.
     server.sql(
-        "CREATE SEQUENCE reads; CREATE FUNCTION visible() RETURNS bool LANGUAGE plpgsql AS \
-         'BEGIN IF nextval(''reads'') % 3 <> 0 THEN RAISE serialization_failure; END IF; RETURN true; END'; \
-         CREATE USER app; GRANT ALL ON dlock_locks, reads TO app; \
-         ALTER TABLE dlock_locks ENABLE ROW LEVEL SECURITY; CREATE POLICY flaky ON dlock_locks USING (visible())",
+        "CREATE SEQUENCE reads; CREATE FUNCTION visible() RETURNS bool LANGUAGE plpgsql AS 'BEGIN IF \
+         nextval(''reads'') % 3 <> 0 THEN RAISE serialization_failure; END IF; RETURN true; END'; CREATE USER app; \
+         GRANT ALL ON dlock_locks, reads TO app; ALTER TABLE dlock_locks ENABLE ROW LEVEL SECURITY; CREATE POLICY \
+         flaky ON dlock_locks USING (visible())",
     );
     let reader = dlocks::connect(&server.url().replace("postgres@", "app@")).await.unwrap();
     assert!(!reader.inspect("k").await.unwrap().is_held());

@@ -32,7 +32,8 @@ pub(crate) struct Grant<L> {
     pub(crate) tokens: RangeInclusive<u64>,
     pub(crate) deadline: Deadline,
     pub(crate) ttl: Duration,
-    /// Whether the request has waited in the store. The lease may then have only the time of its queue entry (rule E6).
+    /// Whether the request has waited in the store. The lease may then have only the time of its queue entry (rule
+    /// E6).
     pub(crate) follows_wait: bool,
     /// Whether an earlier request for this lease may still be in flight.
     pub(crate) is_in_doubt: bool,

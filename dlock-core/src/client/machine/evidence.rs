@@ -1,6 +1,7 @@
 //! [`Evidence`]: decides why a task has not got its lock in time.
 //!
-//! Callers skip their work after `TimedOut` and raise an alarm after `Unavailable`, so the two must not be confused (rule T6).
+//! Callers skip their work after `TimedOut` and raise an alarm after `Unavailable`, so the two must not be confused
+//! (rule T6).
 
 use crate::{Error, ErrorKind, HolderInfo, LockInfo, Moment};
 use std::time::Duration;
@@ -83,8 +84,8 @@ impl Evidence {
         self.blocked_at = self.blocked_at.max(Some(until));
     }
 
-    /// Judges a wait that began at `since`, and needs a first answer by `silent_at`. `is_own_in_the_way` says whether the client's own leases
-    /// block the task.
+    /// Judges a wait that began at `since`, and needs a first answer by `silent_at`. `is_own_in_the_way` says whether
+    /// the client's own leases block the task.
     pub(super) fn verdict(&self, since: Moment, silent_at: Moment, is_own_in_the_way: bool, now: Moment) -> WaitResult {
         let is_recent = |at: Option<Moment>| at.is_some_and(|at| now.since(at) * 2 < now.since(since));
         // A lost race is an answer, so the wait does not go on for longer than usual.
@@ -107,8 +108,8 @@ impl Evidence {
     }
 
     pub(super) fn no_answer(&self) -> Error {
-        let message = "the store did not answer before the time limit was reached; if it is healthy, raise the limit, which includes \
-                       the waits for a connection of the pool and for the client's earlier requests";
+        let message = "the store did not answer before the time limit was reached; if it is healthy, raise the limit, \
+                       which includes the waits for a connection of the pool and for the client's earlier requests";
         let error = Error::new(ErrorKind::Unavailable, message);
         match &self.last_failure {
             Some(cause) => error.with_source(cause.clone()),
@@ -137,8 +138,8 @@ pub(crate) fn timed_out(info: Option<LockInfo>) -> Error {
         message = format!("{message} and {} more", info.holders.len() - names.len());
     }
     if info.holders.iter().any(|holder| holder.is_foreign_data) {
-        message += "; the key has another program's value without an expiry; if that is no lock, give all clients a prefix, \
-                    with which they no longer exclude that program";
+        message += "; the key has another program's value without an expiry; if that is no lock, give all clients a \
+                    prefix, with which they no longer exclude that program";
     }
     Error::new(ErrorKind::TimedOut, message).with_lock_info(info)
 }

@@ -1,9 +1,11 @@
 //! How a [`Machine`] requests free permits together (rule T7).
 //!
-//! A request brings one permit, and the client can't tell how many are free. So each permit that comes without a wait lets several more
-//! tasks ask. Such an *extra* request leaves the store's queue at once, and its task then waits for the client's one entry as before.
+//! A request brings one permit, and the client can't tell how many are free. So each permit that comes without a wait
+//! lets several more tasks ask. Such an *extra* request leaves the store's queue at once, and its task then waits for
+//! the client's one entry as before.
 //!
-//! The requests serve the waiters in order: the queue's own request serves the first one, and each extra request the next.
+//! The requests serve the waiters in order: the queue's own request serves the first one, and each extra request the
+//! next.
 
 use super::{Action, Cancel, ExtraId, Grant, Machine, Mode, Moment, TaskId, Wanted};
 

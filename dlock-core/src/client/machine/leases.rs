@@ -38,7 +38,8 @@ struct User {
     is_watched: bool,
 }
 
-/// When a lease that has inherited the time of its queue entry gets its full TTL. Shorter holds don't pay for that write.
+/// When a lease that has inherited the time of its queue entry gets its full TTL. Shorter holds don't pay for that
+/// write.
 const TOP_UP_AFTER: Duration = Duration::from_millis(500);
 
 /// A lease that lacks less than this of its TTL has only spent the time of its reply.
@@ -90,15 +91,17 @@ impl<L: Clone> Leases<L> {
         id
     }
 
-    /// The lease that its holder may hand to another task, and until when (rule T1). Only the newest lease can be valid in the store.
+    /// The lease that its holder may hand to another task, and until when (rule T1). Only the newest lease can be valid
+    /// in the store.
     pub(super) fn passing(&self, settings: &MachineSettings, now: Moment) -> Option<(LeaseId, Moment)> {
         self.in_window(settings, now)
             .filter(|(_, lease, _)| !lease.grant.tokens.is_empty())
             .map(|(id, _, until)| (id, until))
     }
 
-    /// Until when waiting tasks need no new request. If tasks have passed a lease on until its tokens ran out, the last of them will
-    /// probably release it in a moment. A request before that would have to queue behind the client's own lease.
+    /// Until when waiting tasks need no new request. If tasks have passed a lease on until its tokens ran out, the last
+    /// of them will probably release it in a moment. A request before that would have to queue behind the client's
+    /// own lease.
     pub(super) fn defers_request(&self, settings: &MachineSettings, now: Moment) -> Option<Moment> {
         let (_, lease, until) = self.in_window(settings, now)?;
         (!lease.grant.tokens.is_empty() || self.used_tokens > 1).then_some(until)

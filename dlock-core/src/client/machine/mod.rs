@@ -1,11 +1,12 @@
 //! [`Machine`]: the rules by which the tasks of one client share a lock (rules T1 to T7).
 //!
-//! No matter how many tasks wait, the client has only one entry in the store's queue. A task that releases an exclusive lock passes the
-//! lease to the next task without a request to the store. After `local_window`, the lease goes back to the store, so that other clients
-//! can get the lock.
+//! No matter how many tasks wait, the client has only one entry in the store's queue. A task that releases an exclusive
+//! lock passes the lease to the next task without a request to the store. After `local_window`, the lease goes back to
+//! the store, so that other clients can get the lock.
 //!
-//! The machine does no I/O, reads no clock and runs no task. Each method that takes `now` is an event. Afterwards, the caller carries out
-//! [`Machine::take_actions`], and calls [`Machine::tick`] at [`Machine::next_tick`]. `simulation.rs` does that with random events.
+//! The machine does no I/O, reads no clock and runs no task. Each method that takes `now` is an event. Afterwards, the
+//! caller carries out [`Machine::take_actions`], and calls [`Machine::tick`] at [`Machine::next_tick`]. `simulation.rs`
+//! does that with random events.
 
 mod action;
 mod evidence;
@@ -64,8 +65,8 @@ struct LocalWaiter<T> {
 struct PendingRequest {
     /// `None` once the request has been cancelled.
     cancel: Option<Cancel>,
-    /// Only tasks with a smaller id may use the lease. A shared lease or a permit serves only the tasks that were waiting when the
-    /// client requested it (rule T2).
+    /// Only tasks with a smaller id may use the lease. A shared lease or a permit serves only the tasks that were
+    /// waiting when the client requested it (rule T2).
     serves_below: TaskId,
     /// Whether the client's runtime has begun to run the request.
     is_running: bool,
@@ -141,7 +142,8 @@ impl<T, L: Clone> Machine<T, L> {
         self.settle(now);
     }
 
-    /// A task has reached its time limit. The task gets its answer by the returned moment, and must otherwise report its limit again.
+    /// A task has reached its time limit. The task gets its answer by the returned moment, and must otherwise report
+    /// its limit again.
     pub(crate) fn time_up(&mut self, task: TaskId, now: Moment) -> Moment {
         if let Some((_, reply, error)) = self.leaving.take_if(|(leaving, ..)| *leaving == task) {
             self.actions.push(Action::Refuse(reply, error.with_effect(Effect::Unknown)));
@@ -244,7 +246,8 @@ impl<T, L: Clone> Machine<T, L> {
         Ok(())
     }
 
-    /// A task gives its hold back. Returns the cause if the hold was already over, and the lease if the task must release it in the store.
+    /// A task gives its hold back. Returns the cause if the hold was already over, and the lease if the task must
+    /// release it in the store.
     pub(crate) fn release(&mut self, hold: &Arc<Hold>, now: Moment) -> (Option<LostCause>, Option<L>) {
         self.end_hold(hold, true, now)
     }
@@ -287,8 +290,8 @@ impl<T, L: Clone> Machine<T, L> {
         self.leases.holds()
     }
 
-    /// Cancels a request that no task needs, and makes the request that the tasks need. Every event that changes the waiters, the request
-    /// or the leases ends here.
+    /// Cancels a request that no task needs, and makes the request that the tasks need. Every event that changes the
+    /// waiters, the request or the leases ends here.
     fn settle(&mut self, now: Moment) {
         if self.request.as_ref().is_some_and(|request| !self.is_wanted(request)) {
             self.cancel_request(now);
@@ -330,7 +333,8 @@ impl<T, L: Clone> Machine<T, L> {
         true
     }
 
-    /// The number of fencing tokens to request. Each task needs its own, and unused tokens drive later ones ahead of the clock (rule T2).
+    /// The number of fencing tokens to request. Each task needs its own, and unused tokens drive later ones ahead of
+    /// the clock (rule T2).
     fn tokens(&self) -> u32 {
         let waiters = self.waiters.len() as u64;
         let tokens = match self.settings.mode {
@@ -369,7 +373,8 @@ impl<T, L: Clone> Machine<T, L> {
         self.actions.extend(refused.into_values().map(|waiter| Action::Refuse(waiter.reply, error.clone())));
     }
 
-    /// Ends the wait of a task whose time is up, unless the store still has time to answer. Returns when to judge the task again.
+    /// Ends the wait of a task whose time is up, unless the store still has time to answer. Returns when to judge the
+    /// task again.
     fn judge(&mut self, task: TaskId, now: Moment) -> Moment {
         let Some(&LocalWaiter { since, first_answer_by, .. }) = self.waiters.get(&task) else { return Moment::MAX };
         let silent_at = first_answer_by.max(since + FIRST_ANSWER).min(since + self.settings.op_timeout);

@@ -1,7 +1,8 @@
 //! Drives the machines of three clients with random events, against a model of a store.
 //!
-//! After each event, the simulation checks both promises: the holders exclude each other, and tokens grow. At the end, the store stops
-//! failing, and every task must get its answer. A failure names its seed, and the same seed gives the same events.
+//! After each event, the simulation checks both promises: the holders exclude each other, and tokens grow. At the end,
+//! the store stops failing, and every task must get its answer. A failure names its seed, and the same seed gives the
+//! same events.
 
 use super::*;
 use crate::{Deadline, ErrorKind, HolderId, Lifetime, LockKey, valid_until};

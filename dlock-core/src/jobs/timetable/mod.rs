@@ -68,8 +68,9 @@ pub(super) struct DueTime {
 }
 
 impl<'a> Timetable<'a> {
-    /// Decides whether the work for `target` is due. Callers, `retry` and the status go by this answer. For the other times,
-    /// [`first_unpaused`](Self::first_unpaused) applies the same `success`, `due_from`, `covering_pause` and `attempts`.
+    /// Decides whether the work for `target` is due. Callers, `retry` and the status go by this answer. For the other
+    /// times, [`first_unpaused`](Self::first_unpaused) applies the same `success`, `due_from`, `covering_pause` and
+    /// `attempts`.
     pub(super) fn decide(&self, target: Target<'_>) -> State<'a> {
         if self.rules.is_forced {
             return State::Due(target.span());
@@ -125,7 +126,8 @@ impl<'a> Timetable<'a> {
         self.facts.ledger.runs().iter().filter(|run| run.number > after && self.rules.is_attempt(run, target)).collect()
     }
 
-    /// When the work may start (rule N6). Only a spawned job has limits, because any other caller was started on purpose.
+    /// When the work may start (rule N6). Only a spawned job has limits, because any other caller was started on
+    /// purpose.
     fn start_window(&self, target: Target<'_>) -> Result<Span, Wait> {
         let Facts { ledger, now, .. } = self.facts;
         let whole = target.span();
@@ -186,8 +188,8 @@ impl<'a> Timetable<'a> {
         self.facts.orders.pauses().find(|pause| pause.contains(time))
     }
 
-    /// Whether an operator has stopped this run of a spawned job with `pause` and `break`. For a run that has recorded no end, `resume`
-    /// or a paused replica has marked its start as paused.
+    /// Whether an operator has stopped this run of a spawned job with `pause` and `break`. For a run that has recorded
+    /// no end, `resume` or a paused replica has marked its start as paused.
     fn was_broken_in_pause(&self, run: &Run) -> bool {
         if self.rules.replica.is_none() || run.span().is_none() {
             return false;

@@ -12,8 +12,9 @@ use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
-/// A job with the old schedule has existed since February. Its time on Monday, 1 March 2027 has ended as the second column says. Then the
-/// new schedule is deployed. `once` is a failure with `attempts(1)`, and `new` means that the job was added only on that day at noon.
+/// A job with the old schedule has existed since February. Its time on Monday, 1 March 2027 has ended as the second
+/// column says. Then the new schedule is deployed. `once` is a failure with `attempts(1)`, and `new` means that the job
+/// was added only on that day at noon.
 const CHANGES: &str = "
     old          | 1 March     | new          | deployed    | state       | next        | missed
     0 3 * * *    | success     | 0 3 * * *    | 03-01 12:00 | done        | 03-02 03:00 | -

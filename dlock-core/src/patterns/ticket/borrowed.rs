@@ -47,7 +47,8 @@ impl Borrowed {
         Ok(self.ticket.parked.holder_in(self.inspect(&self.ticket.key, answer_by).await?).is_some())
     }
 
-    /// Makes the store keep the lock for at least one more TTL, and returns the new deadline. `None` if the step must stop.
+    /// Makes the store keep the lock for at least one more TTL, and returns the new deadline. `None` if the step must
+    /// stop.
     async fn keep(&self, answer_by: Moment) -> Result<Option<Moment>> {
         let Self { store, ticket, .. } = self;
         let sent = store.clock.now();

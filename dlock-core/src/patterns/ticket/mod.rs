@@ -63,7 +63,8 @@ impl Ticket {
         &self.parked.holder
     }
 
-    /// A fencing token for the time until the adoption. It is at least as large as the guard's, and smaller than the adopter's.
+    /// A fencing token for the time until the adoption. It is at least as large as the guard's, and smaller than the
+    /// adopter's.
     pub fn token(&self) -> FencingToken {
         self.parked.token
     }
@@ -93,7 +94,10 @@ impl FromStr for Ticket {
             Error::invalid_config(match text {
                 "" => "the ticket is empty; pass the text that into_ticket or `dlock acquire` gave",
                 _ if text.starts_with(BEGINNING) => "the ticket is damaged or cut off; pass its whole text",
-                _ => "this is not a ticket, which begins with dlock1; pass the text that into_ticket or `dlock acquire` gave",
+                _ => {
+                    "this is not a ticket, which begins with dlock1; pass the text that into_ticket or `dlock acquire` \
+                     gave"
+                }
             })
         })
     }
@@ -129,26 +133,28 @@ impl Drop for Undelivered {
 }
 
 impl LockGuard {
-    /// Ends this guard, but leaves the lock in the store for `time`, or until a client [adopts](Locks::adopt) it. The lock is never free
-    /// in between, and this process may exit.
+    /// Ends this guard, but leaves the lock in the store for `time`, or until a client [adopts](Locks::adopt) it. The
+    /// lock is never free in between, and this process may exit.
     ///
-    /// The lock must be exclusive, and the time at most a day. The store rounds the time up as it does a TTL. On etcd and Consul, a
-    /// lock can be handed over 256 times in a row.
+    /// The lock must be exclusive, and the time at most a day. The store rounds the time up as it does a TTL. On etcd
+    /// and Consul, a lock can be handed over 256 times in a row.
     ///
-    /// No client's clock can end a ticket early, but the lock may stay longer. On Consul, it may stay twice as long. Its whole time starts
-    /// again after a restart or an election in etcd or Consul, and after a reboot with `local:`. A client that is already waiting
-    /// may need five seconds to learn the ticket's time.
+    /// No client's clock can end a ticket early, but the lock may stay longer. On Consul, it may stay twice as long.
+    /// Its whole time starts again after a restart or an election in etcd or Consul, and after a reboot with
+    /// `local:`. A client that is already waiting may need five seconds to learn the ticket's time.
     ///
     /// # Cancel safety
     /// Cancel-safe: if the future is dropped, the lock is released in the background.
     ///
     /// # Errors
-    /// After each error, the lock is released. If the store is away, the client keeps trying that in the background until `time` is over.
+    /// After each error, the lock is released. If the store is away, the client keeps trying that in the background
+    /// until `time` is over.
     /// - [`LeaseLost`](ErrorKind::LeaseLost): the lock was lost before this call.
     /// - [`Unavailable`](ErrorKind::Unavailable): the store did not reply within `op_timeout`.
-    /// - [`InvalidConfig`](ErrorKind::InvalidConfig): the lock is not exclusive, the time is out of range, or the guard's
-    ///   [`at_least`](crate::Lock::at_least) is not over. A ticket can't pass that on.
-    /// - [`Unsupported`](ErrorKind::Unsupported): the store has no tickets. That is ZooKeeper, and Consul with `consul_lock=true`.
+    /// - [`InvalidConfig`](ErrorKind::InvalidConfig): the lock is not exclusive, the time is out of range, or the
+    ///   guard's [`at_least`](crate::Lock::at_least) is not over. A ticket can't pass that on.
+    /// - [`Unsupported`](ErrorKind::Unsupported): the store has no tickets. That is ZooKeeper, and Consul with
+    ///   `consul_lock=true`.
     pub async fn into_ticket(self, time: Duration) -> Result<Ticket> {
         let held = self.held();
         let store = held.store().clone();
@@ -178,23 +184,25 @@ impl LockGuard {
 }
 
 impl Locks {
-    /// Takes over the lock of a ticket, with the client's TTL and label, and with a larger token. Of all calls with one ticket, only one
-    /// succeeds. To give up a ticket, adopt it and release the guard. A step of `dlock run TICKET` that still runs is told to stop,
-    /// and the call takes the lock only after that.
+    /// Takes over the lock of a ticket, with the client's TTL and label, and with a larger token. Of all calls with one
+    /// ticket, only one succeeds. To give up a ticket, adopt it and release the guard. A step of `dlock run TICKET`
+    /// that still runs is told to stop, and the call takes the lock only after that.
     ///
     /// # Cancel safety
-    /// If the future is dropped, the steps may have stopped, and the ticket may be used up. The lock is then released in the background.
+    /// If the future is dropped, the steps may have stopped, and the ticket may be used up. The lock is then released
+    /// in the background.
     ///
     /// # Errors
     /// - [`LeaseLost`](ErrorKind::LeaseLost): the ticket was already adopted, its time is over, or its lock was broken.
-    /// - [`Unavailable`](ErrorKind::Unavailable): the store did not reply within `op_timeout`. The ticket may be used up.
+    /// - [`Unavailable`](ErrorKind::Unavailable): the store did not reply within `op_timeout`. The ticket may be used
+    ///   up.
     /// - [`InvalidConfig`](ErrorKind::InvalidConfig): the ticket's key lacks this client's prefix.
     pub async fn adopt(&self, ticket: &Ticket) -> Result<LockGuard> {
         self.take_over(ticket, None, "adopt").await
     }
 
-    /// Keeps the lock of a ticket for `time` from now, but for at least 30 s, because a step of `dlock run TICKET` may count on that time.
-    /// The ticket's text stays the same.
+    /// Keeps the lock of a ticket for `time` from now, but for at least 30 s, because a step of `dlock run TICKET` may
+    /// count on that time. The ticket's text stays the same.
     ///
     /// # Cancel safety
     /// Cancel-safe: a call that has started is completed in the background.
@@ -254,7 +262,8 @@ async fn key_for(client: &Client, ticket: &Ticket) -> Result<String> {
 }
 
 fn used_up() -> Error {
-    let message = "the store has no lock for this ticket: it was adopted, released or broken, its time is over, or it is for another store";
+    let message = "the store has no lock for this ticket: it was adopted, released or broken, its time is over, or it \
+                   is for another store";
     Error::new(ErrorKind::LeaseLost, message)
 }
 

@@ -1,7 +1,7 @@
 //! Steps that work under a ticket without using it up, as `dlock run TICKET` does (rule P6).
 //!
-//! Each step holds the shared lock `KEY/dlock-steps`. Whoever adopts or releases the ticket first takes that lock exclusively, and waits
-//! for it with the label `release of TOKEN`, which tells the steps to stop.
+//! Each step holds the shared lock `KEY/dlock-steps`. Whoever adopts or releases the ticket first takes that lock
+//! exclusively, and waits for it with the label `release of TOKEN`, which tells the steps to stop.
 
 use super::borrowed::Borrowed;
 use super::{Ticket, key_for, used_up};
@@ -26,11 +26,12 @@ impl Ticket {
 }
 
 impl Locks {
-    /// Begins a step. Returns the guard of the ticket's lock, and the guard that tells others of the step. Keep the second one until the
-    /// work has stopped, even if the first one is lost.
+    /// Begins a step. Returns the guard of the ticket's lock, and the guard that tells others of the step. Keep the
+    /// second one until the work has stopped, even if the first one is lost.
     ///
-    /// The first guard has the ticket's token. It keeps the ticket alive, never shortens its time, and leaves it parked at the end. Steps
-    /// don't exclude each other. While somebody adopts or releases the ticket, the call waits for at most `limit`.
+    /// The first guard has the ticket's token. It keeps the ticket alive, never shortens its time, and leaves it parked
+    /// at the end. Steps don't exclude each other. While somebody adopts or releases the ticket, the call waits for
+    /// at most `limit`.
     ///
     /// # Cancel safety
     /// Cancel-safe: the ticket stays valid.
@@ -81,7 +82,8 @@ impl Locks {
         guard.release().await.map_err(|error| error.with_effect(Effect::Unknown))
     }
 
-    /// Waits for at most `limit` until the steps have stopped, and then adopts the ticket. `operation` is for the errors.
+    /// Waits for at most `limit` until the steps have stopped, and then adopts the ticket. `operation` is for the
+    /// errors.
     pub(super) async fn take_over(
         &self,
         ticket: &Ticket,
@@ -121,8 +123,8 @@ impl Locks {
         Box::pin(take_over).await.map_err(in_context)
     }
 
-    /// Returns the guard that keeps new steps out. A user whose rights cover only the ticket's key gets none: such a user can run no
-    /// step, but must still be able to end the ticket.
+    /// Returns the guard that keeps new steps out. A user whose rights cover only the ticket's key gets none: such a
+    /// user can run no step, but must still be able to end the ticket.
     async fn stop_steps(&self, ticket: &Ticket, key: &str, limit: Option<Duration>) -> Result<Option<LockGuard>> {
         let mut steps = self.steps_of(ticket, key).label(ticket.label_of_release());
         steps.0.wait_at_most = limit;
@@ -153,7 +155,8 @@ impl Locks {
         }
     }
 
-    /// Steps that were told to stop, or were killed, no longer keep the ticket, so it could end while its adopter waits for them.
+    /// Steps that were told to stop, or were killed, no longer keep the ticket, so it could end while its adopter waits
+    /// for them.
     async fn keep_until_used_up(&self, ticket: &Ticket) {
         let mut pause = SHORT_WAIT;
         loop {
@@ -168,7 +171,8 @@ impl Locks {
         }
     }
 
-    /// This is the same lock for a client with the ticket's prefix and for one without. `key` is the ticket's key for this client.
+    /// This is the same lock for a client with the ticket's prefix and for one without. `key` is the ticket's key for
+    /// this client.
     fn steps_of(&self, ticket: &Ticket, key: &str) -> Lock {
         let whole = ticket.key.as_str();
         let beginning = label::cut(whole, LockKey::MAX_BYTES - ENDING.len());

@@ -18,8 +18,8 @@ pub(super) enum WhenEmpty {
     End,
 }
 
-/// Keeps a session alive until `stop` fires. If the session expires locally, this function also ends it in the store. Other clients
-/// then don't have to wait for the session's locks.
+/// Keeps a session alive until `stop` fires. If the session expires locally, this function also ends it in the store.
+/// Other clients then don't have to wait for the session's locks.
 pub(super) async fn keep_alive<S: SessionStore>(
     session: Arc<OpenSession<S>>,
     when_empty: WhenEmpty,
@@ -90,8 +90,9 @@ async fn renew<S: SessionStore>(session: &OpenSession<S>, log: &OutageLog) {
     }
 }
 
-/// Deletes the session's unneeded entries once per TTL (rule R5). Gives up if the deletion keeps failing for a full TTL. The
-/// caller must then end the session, because these entries block other clients. Also returns if the session is no longer needed.
+/// Deletes the session's unneeded entries once per TTL (rule R5). Gives up if the deletion keeps failing for a full
+/// TTL. The caller must then end the session, because these entries block other clients. Also returns if the session is
+/// no longer needed.
 async fn clean_up<S: SessionStore>(session: &OpenSession<S>, when_empty: WhenEmpty) {
     let clock = &session.clock;
     loop {

@@ -112,7 +112,8 @@ impl Life {
             self.model.pauses.last_mut().unwrap().end = self.model.now;
             return Ok(());
         }
-        // If a schedule misses a time before its first run, the store takes it for that of a canary, until a replica is back.
+        // If a schedule misses a time before its first run, the store takes it for that of a canary, until a replica is
+        // back.
         let is_clear = self.model.is_confirmed() || self.model.missed.is_none() || !self.replicas.is_empty();
         match below(13) {
             0 | 1 if is_clear => self.change("change", any_times()).await?,
@@ -252,7 +253,8 @@ impl Life {
         self.deploy().await
     }
 
-    /// Beside a healthy fleet, one replica has another schedule for a while. Then the fleet goes on until it has run again.
+    /// Beside a healthy fleet, one replica has another schedule for a while. Then the fleet goes on until it has run
+    /// again.
     async fn canary(&mut self) -> Checked {
         let model = &self.model;
         let is_healthy = model.is_confirmed() && model.is_done(model.present(), model.times) && !model.has_dropped;
@@ -361,7 +363,8 @@ impl Life {
         let is_right = match reported {
             _ if model.is_paused_at(model.now) => reported.is_none(),
             _ if model.has_dropped => true,
-            // The store has no limit of attempts. So it takes a time for given up if a failure under another schedule counts for it.
+            // The store has no limit of attempts. So it takes a time for given up if a failure under another schedule
+            // counts for it.
             Some(_) if model.missed.is_some_and(|time| model.used(model.times.at_or_before(time)) > 0) => {
                 reported >= model.missed
             }

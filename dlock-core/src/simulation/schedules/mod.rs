@@ -1,4 +1,5 @@
-//! Jobs that run themselves, with a limit on their attempts. `life` is a simulation of its own, for real schedules over months.
+//! Jobs that run themselves, with a limit on their attempts. `life` is a simulation of its own, for real schedules over
+//! months.
 
 #[cfg(feature = "calendar")]
 mod life;

@@ -200,7 +200,8 @@ impl Model {
         self.has_dropped |= self.missed.take().is_some();
     }
 
-    /// Whether the last run has shown that these times are in force. Until then, the store can't tell them from those of a canary.
+    /// Whether the last run has shown that these times are in force. Until then, the store can't tell them from those
+    /// of a canary.
     pub(super) fn is_confirmed(&self) -> bool {
         self.starts.iter().max_by_key(|start| start.scheduled).is_none_or(|start| start.times.name == self.times.name)
     }

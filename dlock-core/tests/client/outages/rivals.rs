@@ -1,4 +1,5 @@
-//! Another client keeps joining and leaving the queue, so the writes of a slow client meet conflicts (rules E6, E7 and E12).
+//! Another client keeps joining and leaving the queue, so the writes of a slow client meet conflicts (rules E6, E7 and
+//! E12).
 
 use super::assert_seconds;
 use crate::fake_store::FakeStore;

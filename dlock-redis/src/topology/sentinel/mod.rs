@@ -1,7 +1,8 @@
 //! [`Sentinels`]: finds the primary of a service, and notices when another server takes over.
 //!
-//! A Sentinel that is cut off from the others keeps naming the former primary, which keeps accepting writes. So the client asks all
-//! Sentinels, also those that the URL leaves out, and follows the newest epoch of its own deployment (rule D7).
+//! A Sentinel that is cut off from the others keeps naming the former primary, which keeps accepting writes. So the
+//! client asks all Sentinels, also those that the URL leaves out, and follows the newest epoch of its own deployment
+//! (rule D7).
 
 mod deployment;
 mod reports;
@@ -23,7 +24,8 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio_util::task::AbortOnDropHandle;
 
-/// How often the client asks for the primary. A Sentinel also announces a failover, but its user may lack the right to subscribe.
+/// How often the client asks for the primary. A Sentinel also announces a failover, but its user may lack the right to
+/// subscribe.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
 /// How often the client asks during a failover, or while it has no primary.
 const ASK_SOON: Duration = Duration::from_millis(100);
@@ -136,8 +138,8 @@ impl Watch {
         reports.primary().cloned().ok_or_else(|| reports.failure())
     }
 
-    /// Asks the Sentinels now, and waits until a running failover has its new primary. A client that is about to close would otherwise
-    /// leave its last releases on the former primary.
+    /// Asks the Sentinels now, and waits until a running failover has its new primary. A client that is about to close
+    /// would otherwise leave its last releases on the former primary.
     pub(crate) async fn settle(&self, answer_by: Moment) {
         let context = &self.shared.context;
         let asked = context.clock.now();
@@ -252,7 +254,8 @@ impl Shared {
         };
         let socket = dialer.dial(address, on_push).await.map_err(|error| match error.kind() {
             ErrorKind::Unauthorized => {
-                let message = "the Sentinel refused the credentials; set sentinel_password, and sentinel_username if it has users";
+                let message = "the Sentinel refused the credentials; set sentinel_password, and sentinel_username if \
+                               it has users";
                 Error::new(ErrorKind::Unauthorized, message)
             }
             _ => error,
@@ -278,8 +281,8 @@ impl Shared {
 
     /// Returns a report without the Sentinel's id.
     async fn ask(&self, socket: &Socket, address: &Address) -> Result<Report> {
-        // The epoch comes first, so that a new epoch never gets an old address. During a failover, the address in the reply to `MASTER`
-        // is still the old one.
+        // The epoch comes first, so that a new epoch never gets an old address. During a failover, the address in the
+        // reply to `MASTER` is still the old one.
         let (state, primary, peers) = tokio::join!(
             biased;
             self.query::<HashMap<String, String>>(socket, "MASTER"),
@@ -288,7 +291,8 @@ impl Shared {
         );
         let (host, port) = primary.map_err(from_redis)?.ok_or_else(|| {
             Error::invalid_config(
-                "the Sentinel does not know this service; use the name from the line `sentinel monitor` of its configuration",
+                "the Sentinel does not know this service; use the name from the line `sentinel monitor` of its \
+                 configuration",
             )
         })?;
         let state = state.unwrap_or_default();
@@ -313,7 +317,8 @@ impl Shared {
     }
 }
 
-/// `None` if the Sentinel has refused the command. A broken connection is an error, because a report without ids could be anybody's.
+/// `None` if the Sentinel has refused the command. A broken connection is an error, because a report without ids could
+/// be anybody's.
 fn if_allowed<T>(reply: RedisResult<T>) -> Result<Option<T>> {
     reply.map(Some).or_else(|error| if error.is_io_error() { Err(from_redis(error)) } else { Ok(None) })
 }

@@ -50,8 +50,8 @@ struct Sentinel {
     login: usize,
     /// The last answer, and when it was asked for. `None` after a failure.
     answer: Option<(Report, Moment)>,
-    /// The last answer of a member. It still counts while the Sentinel is silent, or a client that loses the majority would go back to a
-    /// former primary.
+    /// The last answer of a member. It still counts while the Sentinel is silent, or a client that loses the majority
+    /// would go back to a former primary.
     vote: Option<Report>,
     /// Why the last request failed.
     failure: Option<Error>,
@@ -134,7 +134,8 @@ impl Reports {
         }
     }
 
-    /// The URL's Sentinels that are silent and unknown to the members, if they are enough to dispute the choice of the deployment.
+    /// The URL's Sentinels that are silent and unknown to the members, if they are enough to dispute the choice of the
+    /// deployment.
     fn unconfirmed_by(&self) -> Option<String> {
         self.listed_size()?;
         let unknown = self.named().iter().filter(|one| one.answer.is_none() && !self.is_listed(one));
@@ -150,7 +151,8 @@ impl Reports {
         self.current().flat_map(Report::peers).any(|(_, address)| one.is_at(address))
     }
 
-    /// Call this if the primary can't be used. The Sentinels may have been replaced by new ones, whose epochs begin at zero.
+    /// Call this if the primary can't be used. The Sentinels may have been replaced by new ones, whose epochs begin at
+    /// zero.
     pub(super) fn forget_silent(&mut self) {
         self.sentinels.iter_mut().filter(|one| one.current().is_none()).for_each(|one| one.vote = None);
         if self.current().next().is_none()
@@ -304,7 +306,8 @@ impl Reports {
             diagnosis.warn("sentinels", format!("another deployment answers at {}; {STRANGERS}", strangers.join(", ")));
         } else if !unsound.is_empty() {
             let message = format!(
-                "no answer, or another primary, from {} ({} of {count}); a client that reaches only a minority can keep a former primary",
+                "no answer, or another primary, from {} ({} of {count}); a client that reaches only a minority can \
+                 keep a former primary",
                 unsound.join(", "),
                 unsound.len()
             );

@@ -39,8 +39,8 @@ impl Comparison {
 /// Formats comparisons as a Markdown table. A cell with two figures has that of dlock first.
 pub fn markdown(comparisons: &[Comparison]) -> String {
     let mut text = String::from(
-        "| store / usual lock | hold | clients | per second | ratio | longest wait | ratio | overtaken | connections |\n\
-         |---|---:|---:|---:|---:|---:|---:|---:|---:|\n",
+        "| store / usual lock | hold | clients | per second | ratio | longest wait | ratio | overtaken | connections \
+         |\n|---|---:|---:|---:|---:|---:|---:|---:|---:|\n",
     );
     let mut previous_store = None;
     for comparison in comparisons {

@@ -20,12 +20,14 @@ pub struct Outcome {
     pub overlaps: usize,
     /// The peak number of connections to the server. The code that provides the network fills this in.
     pub connections: usize,
-    /// The median round trip of the network during the run, in nanoseconds. The code that provides the network fills this in.
+    /// The median round trip of the network during the run, in nanoseconds. The code that provides the network fills
+    /// this in.
     pub round_trip: u64,
 }
 
 impl Outcome {
-    /// Computes the results for the time between the grants at `from` and `until`. Sorts the samples by the time of their grant.
+    /// Computes the results for the time between the grants at `from` and `until`. Sorts the samples by the time of
+    /// their grant.
     ///
     /// # Panics
     /// Panics if the task of a sample is not below `clients`.
@@ -69,7 +71,8 @@ impl Outcome {
 mod tests {
     use super::*;
 
-    /// Each turn is a client, the time of its request and the time of its grant. The measured part lasts from 100 to 200.
+    /// Each turn is a client, the time of its request and the time of its grant. The measured part lasts from 100 to
+    /// 200.
     fn outcome(turns: &[(u32, u64, u64)]) -> Outcome {
         let sample =
             |&(task, requested, acquired)| Sample::from((task, requested, acquired, acquired + 2, acquired + 3));

@@ -11,8 +11,8 @@ const WARM_UP_HOLD: Duration = Duration::from_millis(5);
 const SHORTEST: Duration = Duration::from_secs(2);
 const TURNS: u32 = 3;
 
-/// The clients don't pause between the phases, so the measured part begins with a full queue. It begins and ends at a grant, so that a
-/// few long holds give an exact rate.
+/// The clients don't pause between the phases, so the measured part begins with a full queue. It begins and ends at a
+/// grant, so that a few long holds give an exact rate.
 #[derive(Debug)]
 pub(super) struct Schedule {
     contention: Contention,

@@ -14,15 +14,17 @@ use dlock_core::backend::input::{TlsOptions, read_file};
 use dlock_core::{Error, Result};
 use std::time::Duration;
 
-/// The client closes idle connections after this time, because many proxies silently drop connections that are idle for a minute.
+/// The client closes idle connections after this time, because many proxies silently drop connections that are idle for
+/// a minute.
 const IDLE: Duration = Duration::from_secs(50);
 
-/// Creates a client that follows the proxy variables, and also trusts the authorities in `AWS_CA_BUNDLE`. Without `needs_tls`, the client
-/// works on a machine that has no trusted authorities.
+/// Creates a client that follows the proxy variables, and also trusts the authorities in `AWS_CA_BUNDLE`. Without
+/// `needs_tls`, the client works on a machine that has no trusted authorities.
 ///
 /// # Errors
 /// [`InvalidConfig`](dlock_core::ErrorKind::InvalidConfig) if the file in `AWS_CA_BUNDLE` has no certificate.
-/// [`Unsupported`](dlock_core::ErrorKind::Unsupported) for TLS without the feature `ring`, because the SDK can't use the program's provider.
+/// [`Unsupported`](dlock_core::ErrorKind::Unsupported) for TLS without the feature `ring`, because the SDK can't use
+/// the program's provider.
 pub fn http_client(needs_tls: bool) -> Result<SharedHttpClient> {
     Ok(client(ProxyConfig::from_env(), needs_tls.then(tls_context).transpose()?))
 }
@@ -79,8 +81,8 @@ struct Routes<C> {
 
 impl HttpClient for Routes<SharedHttpClient> {
     fn http_connector(&self, settings: &HttpConnectorSettings, components: &RuntimeComponents) -> SharedHttpConnector {
-        // The SDK gives a container's identity service only 5 s, but no request waits for a refresh. The limit of 1 s for the EC2 metadata
-        // service stays, because it tells whether that service exists.
+        // The SDK gives a container's identity service only 5 s, but no request waits for a refresh. The limit of 1 s
+        // for the EC2 metadata service stays, because it tells whether that service exists.
         let mut patient = HttpConnectorSettings::builder();
         patient.set_connect_timeout(settings.connect_timeout());
         patient.set_read_timeout(settings.read_timeout().filter(|limit| limit.as_secs() <= 1));

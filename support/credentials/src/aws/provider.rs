@@ -36,9 +36,11 @@ pub fn error_kind(error: &CredentialsError) -> ErrorKind {
 fn from_provider(error: &CredentialsError) -> Error {
     let kind = error_kind(error);
     let message = if kind == ErrorKind::Unauthorized {
-        "there are no AWS credentials; run `aws login`, set AWS_PROFILE, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+        "there are no AWS credentials; run `aws login`, set AWS_PROFILE, or set AWS_ACCESS_KEY_ID and \
+         AWS_SECRET_ACCESS_KEY"
     } else {
-        "can't fetch the credentials now; try again later, or run `aws login` or `aws sso login` if your session has expired"
+        "can't fetch the credentials now; try again later, or run `aws login` or `aws sso login` if your session has \
+         expired"
     };
     let message = match crate::variable("AWS_PROFILE").filter(|_| kind == ErrorKind::Unauthorized) {
         Some(profile) => format!(
@@ -49,8 +51,8 @@ fn from_provider(error: &CredentialsError) -> Error {
     Error::new(kind, message).with_source(crate::text_of(error))
 }
 
-/// Loads the settings of the environment and the profile. Without a `region`, the SDK may ask the EC2 metadata service, which is slow outside
-/// EC2.
+/// Loads the settings of the environment and the profile. Without a `region`, the SDK may ask the EC2 metadata service,
+/// which is slow outside EC2.
 ///
 /// # Cancel safety
 /// Cancel-safe.
@@ -67,7 +69,8 @@ pub async fn load(region: Option<String>) -> Result<aws_config::SdkConfig> {
     Ok(Box::pin(loader.load()).await)
 }
 
-/// Keeps credentials from the SDK's standard sources fresh: environment, profile, SSO, web identity, container and instance.
+/// Keeps credentials from the SDK's standard sources fresh: environment, profile, SSO, web identity, container and
+/// instance.
 #[cfg(feature = "aws-config")]
 pub fn standard_cache(region: &str) -> CredentialCache<Credentials> {
     let region = region.to_owned();

@@ -31,7 +31,8 @@ struct Identity {
     has_service: AtomicBool,
 }
 
-/// Keeps a token for `scope` fresh. `client_id` selects one of several managed identities. `advice` names the store's other ways to log in.
+/// Keeps a token for `scope` fresh. `client_id` selects one of several managed identities. `advice` names the store's
+/// other ways to log in.
 ///
 /// # Errors
 /// [`ErrorKind::InvalidConfig`] if `AZURE_TOKEN_CREDENTIALS` has an unknown value.
@@ -67,7 +68,8 @@ fn sources(variable: impl Fn(&str) -> Option<String>) -> Result<Vec<Source>> {
         _ => {
             return Err(Error::invalid_config(
                 "AZURE_TOKEN_CREDENTIALS names an unsupported source; use prod, dev, EnvironmentCredential, \
-                 WorkloadIdentityCredential, ManagedIdentityCredential, AzureCliCredential or AzureDeveloperCliCredential",
+                 WorkloadIdentityCredential, ManagedIdentityCredential, AzureCliCredential or \
+                 AzureDeveloperCliCredential",
             ));
         }
     })

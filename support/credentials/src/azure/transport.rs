@@ -1,4 +1,5 @@
-//! Sends the requests of `azure_identity` with dlock's HTTP client. The library's own client would add a second TLS library.
+//! Sends the requests of `azure_identity` with dlock's HTTP client. The library's own client would add a second TLS
+//! library.
 
 use crate::variable;
 use async_trait::async_trait;
@@ -109,8 +110,8 @@ impl azure_core::http::HttpClient for Client {
     }
 }
 
-/// The library needs `expires_in` as a number and `expires_on` as a string, but Azure's token services use both types for both. It also needs
-/// two fields that it does not use.
+/// The library needs `expires_in` as a number and `expires_on` as a string, but Azure's token services use both types
+/// for both. It also needs two fields that it does not use.
 fn with_usual_types(body: Bytes) -> Bytes {
     let Ok(Value::Object(mut fields)) = serde_json::from_slice(&body) else { return body };
     if let Some(seconds) = fields.get("expires_in").and_then(|value| value.as_str()?.parse::<i64>().ok()) {

@@ -35,8 +35,8 @@ impl CredentialsFile {
         // The parser's error is left out, because it may contain a part of the key.
         let wrong = |line| {
             Error::invalid_config(format!(
-                "the credentials file {path} is not the key file of a service account, nor another credentials file (see its line \
-                 {line}); use the JSON file as Google issued it"
+                "the credentials file {path} is not the key file of a service account, nor another credentials file \
+                 (see its line {line}); use the JSON file as Google issued it"
             ))
         };
         let content: Value =

@@ -11,7 +11,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 const SCOPES: [&str; 1] = ["https://www.googleapis.com/auth/cloud-platform"];
-/// The library renews its token in a task of its own, and does not tell when the token expires. So the cache asks for it at this interval.
+/// The library renews its token in a task of its own, and does not tell when the token expires. So the cache asks for
+/// it at this interval.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 struct Login {
@@ -51,7 +52,8 @@ async fn fetch(login: Arc<Mutex<Login>>, why: Fetch) -> Result<Fetched<String>> 
 }
 
 fn build(file: &CredentialsFile) -> Result<AccessTokenCredentials> {
-    // The library needs a default cryptography provider. An error only means that the program has already installed one.
+    // The library needs a default cryptography provider. An error only means that the program has already installed
+    // one.
     let _ = (*dlock_core::backend::input::crypto_provider()?).clone().install_default();
     let content = file.content.clone();
     let built = match file.field("type") {

@@ -41,7 +41,8 @@ pub fn metadata_tokens(host: String, fallback: Option<String>) -> Result<Credent
         async move {
             let (http, host, fallback) = &*shared;
             let token = match (ask(http, host).await, fallback) {
-                // The name can be resolved only on Google Cloud. Other errors may be temporary, as in the first seconds of a GKE pod.
+                // The name can be resolved only on Google Cloud. Other errors may be temporary, as in the first seconds
+                // of a GKE pod.
                 (Err(error), Some(fallback)) if is_unknown_host(&error) => ask(http, fallback).await.map_err(missing),
                 (Err(error), _) if is_unknown_host(&error) || error.kind() == ErrorKind::Unauthorized => {
                     Err(missing(error))
@@ -66,7 +67,7 @@ async fn ask(http: &HttpClient, host: &str) -> Result<AccessToken> {
 }
 
 fn missing(error: Error) -> Error {
-    let message = "there are no Google credentials; run `gcloud auth application-default login`, set GOOGLE_APPLICATION_CREDENTIALS \
-                   to a credentials file, or run on Google Cloud with a service account";
+    let message = "there are no Google credentials; run `gcloud auth application-default login`, set \
+                   GOOGLE_APPLICATION_CREDENTIALS to a credentials file, or run on Google Cloud with a service account";
     Error::new(ErrorKind::Unauthorized, message).with_source(error)
 }

@@ -117,7 +117,8 @@ pub(super) fn collect(history: &History) -> Vec<Acquisition> {
             (WorkerEvent::Renewed { until }, Some(hold)) => hold.deadline = hold.deadline.max(*until),
             (WorkerEvent::Lost { cause, until }, Some(hold)) => {
                 hold.deadline = hold.deadline.max(*until);
-                // If the worker was paused right after it got the lock, the lease may have ended before the worker read its deadline.
+                // If the worker was paused right after it got the lock, the lease may have ended before the worker read
+                // its deadline.
                 let deadline = hold.acquired.max(*until);
                 hold.lost = Some(Loss { at, cause: cause.clone(), deadline });
             }

@@ -1,4 +1,5 @@
-//! Checks that finished work counts. If a body returned while its locks were valid, it does not run again, and its caller gets the output.
+//! Checks that finished work counts. If a body returned while its locks were valid, it does not run again, and its
+//! caller gets the output.
 
 use super::acquisitions::Suspensions;
 use super::exclusion::LeaseLossWindows;
@@ -7,7 +8,8 @@ use crate::history::{AcquisitionId, Nanos, WorkerEvent, millis};
 use crate::worker::LONGEST_TTL;
 use std::collections::HashMap;
 
-/// dlock checks the locks just after the body does. So the process must have had this much running time before the deadline.
+/// dlock checks the locks just after the body does. So the process must have had this much running time before the
+/// deadline.
 const LAST_CHECK: Nanos = 50_000_000;
 
 pub(super) fn check(history: &History) -> Vec<Violation> {

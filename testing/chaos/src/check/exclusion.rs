@@ -5,8 +5,8 @@
 //! - A lease is valid from its `Acquired` event until its deadline.
 //! - A lease ends early if its holder releases the lock, loses it, or is killed.
 //!
-//! If two conflicting leases are valid at the same time, dlock has broken rule V1. The fence must accept every request that a
-//! client sends while its lease is valid.
+//! If two conflicting leases are valid at the same time, dlock has broken rule V1. The fence must accept every request
+//! that a client sends while its lease is valid.
 
 use super::acquisitions::{Acquisition, kill_times, process_of};
 use super::{History, Violation, conflict, describe, duration_between};
@@ -140,7 +140,8 @@ impl LeaseLossWindows {
 
     /// Whether a lost lease could explain a refused request at time `at`.
     fn explain_refusal(&self, at: Nanos) -> bool {
-        // If a server crash wipes out a lease, the holder may keep using the lock for a while after the server restarts.
+        // If a server crash wipes out a lease, the holder may keep using the lock for a while after the server
+        // restarts.
         self.loses_leases == LosesLeases::WhenKilled
             || self.windows.iter().any(|(from, to)| (*from..=*to).contains(&at))
     }

@@ -1,6 +1,7 @@
 //! Checks that nobody gets a lock with `at_least` before its time.
 //!
-//! The promise ends if the holder loses the lock, crashes, or learns that parking has failed, or if the store may have lost the lock.
+//! The promise ends if the holder loses the lock, crashes, or learns that parking has failed, or if the store may have
+//! lost the lock.
 
 use super::acquisitions::{Acquisition, Hold, Suspensions, kill_times, next_holder, process_of};
 use super::exclusion::LeaseLossWindows;
@@ -9,7 +10,8 @@ use crate::history::{Nanos, WorkerEvent};
 
 /// dlock starts the time just before the task records its lock, and may keep the end as a wall-clock time.
 const TOLERANCE: Nanos = 100 * MILLISECOND;
-/// How long after the next grant a client may still be trying to park in the background, if its process is not suspended.
+/// How long after the next grant a client may still be trying to park in the background, if its process is not
+/// suspended.
 const BACKGROUND: Nanos = 6_000 * MILLISECOND;
 
 pub(super) fn check(history: &History, acquisitions: &[Acquisition]) -> Vec<Violation> {

@@ -3,7 +3,8 @@
 //! - `exclusion`: clients never hold conflicting locks at the same time.
 //! - `fencing`: the resource only accepts current tokens.
 //! - `tokens`: tokens are unique and increase.
-//! - `notifications`: holders learn of lost locks in time. Waits respect their time limits, and only expected errors occur.
+//! - `notifications`: holders learn of lost locks in time. Waits respect their time limits, and only expected errors
+//!   occur.
 //! - `bodies`: a body that has returned under valid locks runs once, and its caller gets the output.
 //! - `jobs`, `tickets`: a parked lock lasts for its time, and a ticket is adopted at most once.
 //! - `once`: a job is done only after a success, and does not run again after that.
@@ -108,7 +109,8 @@ pub struct Report {
     pub accepted_writes: usize,
     /// The number of requests that the fence refused.
     pub refused_requests: usize,
-    /// The longest delay between a lease's deadline and its holder learning of the loss. Time spent suspended does not count.
+    /// The longest delay between a lease's deadline and its holder learning of the loss. Time spent suspended does not
+    /// count.
     pub longest_notification_delay: Duration,
     /// The longest time that the new client waited for a lock after the last fault.
     pub longest_recovery: Duration,

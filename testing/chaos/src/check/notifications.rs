@@ -104,8 +104,8 @@ fn check_wait(acquisition: &Acquisition, suspensions: &Suspensions, violation: &
 
 fn check_validity(hold: &Hold, violation: &mut impl FnMut(&'static str, String)) {
     for check in hold.checks.iter().filter(|check| check.valid) {
-        // The worker calls `is_valid()`, and then reads the deadline. If the lease ends between these two steps, the recorded
-        // deadline is 0.
+        // The worker calls `is_valid()`, and then reads the deadline. If the lease ends between these two steps, the
+        // recorded deadline is 0.
         if check.deadline > 0 && check.deadline < check.at {
             let past = duration_between(check.deadline, check.at);
             violation("lock valid after its deadline", format!("{past:?} after it, at {}", check.at));
@@ -117,8 +117,8 @@ fn check_validity(hold: &Hold, violation: &mut impl FnMut(&'static str, String))
     }
 }
 
-/// Whether the store must keep each lease until its deadline. Control runs are excluded, because they don't record the real
-/// deadlines.
+/// Whether the store must keep each lease until its deadline. Control runs are excluded, because they don't record the
+/// real deadlines.
 fn must_keep_leases(history: &History) -> bool {
     history.info.loses_leases == LosesLeases::Never && history.info.own_ttl && history.info.checks
 }

@@ -1,5 +1,5 @@
-//! Checks that a job counts as done only after a run has succeeded, that it does not run again after that, and that it keeps
-//! to its attempts.
+//! Checks that a job counts as done only after a run has succeeded, that it does not run again after that, and that it
+//! keeps to its attempts.
 
 use super::acquisitions::Acquisition;
 use super::exclusion::LeaseLossWindows;

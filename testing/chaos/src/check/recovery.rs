@@ -1,5 +1,5 @@
-//! Checks that every waiter is served once all faults have ended, and that a new client can then acquire every key. Some workers were
-//! killed while they held locks, so the client may have to wait until these leases expire.
+//! Checks that every waiter is served once all faults have ended, and that a new client can then acquire every key.
+//! Some workers were killed while they held locks, so the client may have to wait until these leases expire.
 
 use super::{History, Violation};
 use crate::history::{NemesisEvent, ProbeEvent, WorkerEvent};

@@ -2,7 +2,8 @@
 //!
 //! - At most one adoption of a ticket succeeds.
 //! - A ticket's token is at least its maker's, and smaller than that of each later holder.
-//! - Until somebody tries to adopt a ticket, nobody gets its lock before its time, unless the store may have lost the lock.
+//! - Until somebody tries to adopt a ticket, nobody gets its lock before its time, unless the store may have lost the
+//!   lock.
 
 use super::acquisitions::{Acquisition, next_holder};
 use super::exclusion::LeaseLossWindows;

@@ -138,7 +138,8 @@ impl Holding<'_> {
         }
     }
 
-    /// Sends a request to the resource. Returns `None` if the lock is no longer valid, or if the resource refused the request.
+    /// Sends a request to the resource. Returns `None` if the lock is no longer valid, or if the resource refused the
+    /// request.
     async fn send(&self, request: &Request, resource: &mut Connection) -> Option<Response> {
         let Self { task, operation, held, .. } = self;
         let worker = &task.worker;

@@ -67,7 +67,8 @@ struct Worker {
     command: watch::Receiver<Command>,
 }
 
-/// Runs the worker until standard input ends. When a line arrives on standard input, the worker finishes its calls and then prints `idle`.
+/// Runs the worker until standard input ends. When a line arrives on standard input, the worker finishes its calls and
+/// then prints `idle`.
 ///
 /// # Errors
 /// Fails if the history can't be written.
@@ -166,7 +167,8 @@ fn read_commands() -> watch::Receiver<Command> {
             sender.send_replace(Command::BeIdle);
         }
         sender.send_replace(Command::Exit);
-        // Terminate the process if a bug keeps it running. By then, the parent process has reported this worker as stuck.
+        // Terminate the process if a bug keeps it running. By then, the parent process has reported this worker as
+        // stuck.
         std::thread::sleep(Duration::from_secs(60));
         std::process::exit(1);
     });

@@ -53,8 +53,8 @@ impl Operation {
             Usage::ReadersAndWriters => Mode::Exclusive,
             Usage::TwoPermits => Mode::Permit(if rng.random_bool(0.15) { 1 } else { 2 }),
         };
-        // A client's tasks can pass a lock to each other only if they use the same TTL (rule T5). So most operations use a
-        // TTL of one second.
+        // A client's tasks can pass a lock to each other only if they use the same TTL (rule T5). So most operations
+        // use a TTL of one second.
         let ttl = if rng.random_bool(0.6) { 1_000 } else { [50, 300, 600, 1_500, 3_000][rng.random_range(0..5)] };
         let wait = match rng.random_range(0..10) {
             0..2 => Wait::Try,
@@ -94,7 +94,8 @@ impl Operation {
         Self { key, mode: Mode::Exclusive, ttl: USUAL_TTL, margin, work: random.work.min(USUAL_TTL / 5), ..random }
     }
 
-    /// Limits the wait. Each holder of a parked lock keeps it for seconds, so a queue of patient waiters would never get shorter.
+    /// Limits the wait. Each holder of a parked lock keeps it for seconds, so a queue of patient waiters would never
+    /// get shorter.
     pub(super) fn impatient(self) -> Self {
         let wait = if matches!(self.wait, Wait::Forever) { Wait::Try } else { self.wait };
         Self { wait, ..self }

@@ -11,7 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// Bursts begin only in the first two seconds of each period. The pause between them is longer than Redis keeps a lock's last token.
+/// Bursts begin only in the first two seconds of each period. The pause between them is longer than Redis keeps a
+/// lock's last token.
 const BURST_PERIOD: Duration = Duration::from_secs(12);
 
 impl Task {

@@ -23,8 +23,8 @@ pub(crate) struct Network {
     /// The number of runs for each lock
     #[arg(long, default_value_t = 1)]
     rounds: usize,
-    /// What the relay adds to a round trip, in milliseconds. The relay wakes up a little late, so each run measures the
-    /// result
+    /// What the relay adds to a round trip, in milliseconds. The relay wakes up a little late, so each run measures
+    /// the result
     #[arg(long, default_value_t = 1.25)]
     delay: f64,
     /// How long Java warms up, in seconds

@@ -48,14 +48,15 @@ const AWS_VARIABLES: [(&str, &str); 3] =
 #[command(group = clap::ArgGroup::new("selection").multiple(true).conflicts_with("kind"))]
 #[command(group = clap::ArgGroup::new("line").multiple(true).conflicts_with_all(["overload", "bursts"]))]
 pub(crate) struct Bench {
-    /// The stores to measure [default: redis, etcd, zookeeper, dynamodb and postgres; for the grid and --many-keys, postgres, mariadb,
-    /// redis and mongodb; on loopback, all]
+    /// The stores to measure [default: redis, etcd, zookeeper, dynamodb and postgres; for the grid and --many-keys,
+    /// postgres, mariadb, redis and mongodb; on loopback, all]
     #[arg(value_parser = STORES.iter().map(|(store, _)| *store).collect::<Vec<_>>())]
     stores: Vec<String>,
     /// Measure only these parts of the overview
     #[arg(long, group = "kind", value_delimiter = ',', value_parser = PARTS, default_values = PARTS)]
     parts: Vec<String>,
-    /// Measure one key with several holds and numbers of clients, instead of the overview. The next two options imply this one
+    /// Measure one key with several holds and numbers of clients, instead of the overview. The next two options imply
+    /// this one
     #[arg(long, group = "selection")]
     grid: bool,
     /// How long a client holds the lock, in milliseconds [default: 0,5,50]
@@ -97,7 +98,8 @@ pub(crate) struct Bench {
     /// The number of rounds for each lock [default: 1; on loopback, 7, or 3 with --quick]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: Option<u32>,
-    /// Measure CPU costs instead: dlock alone with more workloads, without a network and with less durability. The options below imply this one
+    /// Measure CPU costs instead: dlock alone with more workloads, without a network and with less durability. The
+    /// options below imply this one
     #[arg(long, group = "on_loopback")]
     loopback: bool,
     /// Measure fewer workloads in shorter rounds

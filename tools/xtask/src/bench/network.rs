@@ -15,8 +15,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Instant;
 
-/// ZooKeeper flushes its log, and has Java's optimizing compiler. It removes no empty folders during the benchmark, because one lock's
-/// folders would slow down the run of the next lock.
+/// ZooKeeper flushes its log, and has Java's optimizing compiler. It removes no empty folders during the benchmark,
+/// because one lock's folders would slow down the run of the next lock.
 const ZOOKEEPER: &str =
     "-Dzookeeper.forceSync=yes\n-XX:TieredStopAtLevel=4\n-Xmx1g\n-Dznode.container.checkIntervalMs=86400000";
 

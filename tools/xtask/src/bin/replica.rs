@@ -1,5 +1,6 @@
-//! `dlock-replica KEY NAME WORK`: a service that spawns a job, and stops in order when its standard input is closed. It prints a line for
-//! each run. With the work `loop`, it takes a lock again and again until it is killed, and prints each token.
+//! `dlock-replica KEY NAME WORK`: a service that spawns a job, and stops in order when its standard input is closed. It
+//! prints a line for each run. With the work `loop`, it takes a lock again and again until it is killed, and prints
+//! each token.
 //!
 //! `cargo xtask compat` compiles this file for an earlier release too, so it must use only what release 5 has.
 

@@ -91,7 +91,8 @@ fn store_list() -> String {
 
 fn timings() -> String {
     let mut text = String::from(
-        "| store | URL | cargo feature | a waiter notices a free lock | a killed process's lock is free after | shortest TTL | `at_least` and tickets |\n",
+        "| store | URL | cargo feature | a waiter notices a free lock | a killed process's lock is free after | \
+         shortest TTL | `at_least` and tickets |\n",
     );
     text += "|---|---|---|---|---|---|---|\n";
     for (name, url, feature, capabilities) in &stores() {

@@ -1,4 +1,5 @@
-//! What two releases must agree on. Each check gets both clients and a key of its own, and runs with the clients in both orders.
+//! What two releases must agree on. Each check gets both clients and a key of its own, and runs with the clients in
+//! both orders.
 
 use super::client::Client;
 use super::{crontab, jobs, moves, notes, overlap, parked, permits, spawned, steps};
@@ -70,7 +71,8 @@ pub(super) enum Needs {
 }
 
 impl Needs {
-    /// Returns why the check does not apply. Only the earlier release is asked, so a check fails if the checkout has lost a feature.
+    /// Returns why the check does not apply. Only the earlier release is asked, so a check fails if the checkout has
+    /// lost a feature.
     pub(super) fn lack(self, old: &Client) -> TaskResult<Option<&'static str>> {
         let code = |arguments: &[&str]| old.output(arguments).map(|output| output.status.code());
         Ok(match self {

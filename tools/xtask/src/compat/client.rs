@@ -19,7 +19,8 @@ pub(super) struct Client {
     folder: PathBuf,
 }
 
-/// A `dlock run` that holds its lock until it is told to release it, or a replica of a service. Dropping this value kills the process.
+/// A `dlock run` that holds its lock until it is told to release it, or a replica of a service. Dropping this value
+/// kills the process.
 pub(super) struct Run {
     child: Child,
     /// The command writes its fencing token and its process id to this file, and a replica writes its runs.

@@ -89,7 +89,8 @@ fn build_checkout() -> TaskResult<PathBuf> {
     Ok(built_program("dlock")?.get_program().into())
 }
 
-/// Builds the command of a commit, and returns its path. The build reuses the dependencies that were compiled for the checkout's tests.
+/// Builds the command of a commit, and returns its path. The build reuses the dependencies that were compiled for the
+/// checkout's tests.
 fn build_earlier(commit: &str) -> TaskResult<PathBuf> {
     let git = |arguments: &[&str]| output(Command::new("git").args(arguments).current_dir(root()));
     let hash = git(&["rev-parse", "--verify", "--short", "--end-of-options", &format!("{commit}^{{commit}}")])?;
@@ -99,7 +100,8 @@ fn build_earlier(commit: &str) -> TaskResult<PathBuf> {
     std::fs::create_dir_all(&sources).map_err(at(&sources))?;
     git(&["archive", "--output", &archive.to_string_lossy(), hash.trim()])?;
     run(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(&sources))?;
-    // Cargo keeps a workspace's own crates apart for each wrapper. Without one, it would take the checkout's crates for the commit's.
+    // Cargo keeps a workspace's own crates apart for each wrapper. Without one, it would take the checkout's crates for
+    // the commit's.
     let wrapper = folder.join("rustc-wrapper");
     std::fs::write(&wrapper, "#!/bin/sh\nexec \"$@\"\n").map_err(at(&wrapper))?;
     std::fs::set_permissions(&wrapper, PermissionsExt::from_mode(0o755)).map_err(at(&wrapper))?;

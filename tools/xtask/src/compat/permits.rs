@@ -4,8 +4,8 @@ use super::checks::{HELD, ensure};
 use super::client::Client;
 use crate::shell::TaskResult;
 
-/// The earlier release frees a permit while clients with a larger number wait. It must wake one of them, and keep the smaller number of
-/// the holder that stays.
+/// The earlier release frees a permit while clients with a larger number wait. It must wake one of them, and keep the
+/// smaller number of the holder that stays.
 pub(super) fn number_changes(one: &Client, other: &Client, key: &str) -> TaskResult {
     let (old, new) = if one.name == "old" { (one, other) } else { (other, one) };
     let leaves = old.hold(key, &["--permits=2"])?;

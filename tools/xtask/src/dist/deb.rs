@@ -5,7 +5,8 @@ use crate::shell::{TaskResult, output, run};
 use std::path::Path;
 use std::process::Command;
 
-/// Packs the files below `prefix` into a package in `folder`, and returns the package's file name. `tree` is a scratch folder.
+/// Packs the files below `prefix` into a package in `folder`, and returns the package's file name. `tree` is a scratch
+/// folder.
 pub(super) fn build(prefix: &Path, tree: &Path, folder: &Path) -> TaskResult<String> {
     let usr = tree.join("usr");
     create_parent(&usr)?;

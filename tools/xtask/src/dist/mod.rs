@@ -31,7 +31,8 @@ pub(crate) struct Dist {
     /// The stores to build in, as cargo features of dlock-cli
     #[arg(long, default_value = "full,zk-tls")]
     features: String,
-    /// Also test the package and the binary in an empty root folder; needs man-db, busybox-static, and root or user namespaces
+    /// Also test the package and the binary in an empty root folder; needs man-db, busybox-static, and root or user
+    /// namespaces
     #[arg(long)]
     check: bool,
 }
@@ -105,7 +106,8 @@ fn target_folder() -> TaskResult<PathBuf> {
     metadata["target_directory"].as_str().map(PathBuf::from).ok_or_else(|| "cargo names no target folder".to_owned())
 }
 
-/// Lays out the binary, the manual pages, the completions and the documents as they belong below `/usr` or `/usr/local`.
+/// Lays out the binary, the manual pages, the completions and the documents as they belong below `/usr` or
+/// `/usr/local`.
 fn install(binary: &Path, prefix: &Path) -> TaskResult {
     let dlock = prefix.join("bin/dlock");
     create_parent(&dlock)?;

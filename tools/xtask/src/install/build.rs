@@ -26,7 +26,8 @@ pub(super) const BUILDS: &[Build] = &[
     Build { program: "python", tool: Some("python3"), run: |_| install_python_clients() },
 ];
 
-/// Builds the workspace's programs. The profile and the examples' features are those of the tests, so cargo reuses the dependencies.
+/// Builds the workspace's programs. The profile and the examples' features are those of the tests, so cargo reuses the
+/// dependencies.
 pub(crate) fn build_programs() -> TaskResult {
     run(&mut cargo_for_tests(&["build", "--quiet", "--workspace", "--all-features", "--bins", "--examples"]))
 }
@@ -67,7 +68,8 @@ fn build_go_server(module: &str, package: &str, name: &str) -> TaskResult {
     })
 }
 
-/// Builds a recent etcd server, and returns its path. The versions that Linux distributions ship can lose leases (etcd-io/etcd#15247).
+/// Builds a recent etcd server, and returns its path. The versions that Linux distributions ship can lose leases
+/// (etcd-io/etcd#15247).
 pub(crate) fn build_etcd_server() -> TaskResult<PathBuf> {
     build_go_server("etcd-server", ".", "etcd")?;
     Ok(root().join("target/etcd-server/etcd"))

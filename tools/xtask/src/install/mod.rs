@@ -237,7 +237,8 @@ fn conda(package: &str) -> TaskResult<PathBuf> {
     conda_in(&root().join("target/conda"), &[package])
 }
 
-/// Installs packages from conda-forge into a subfolder of `parent`, if needed. Returns the folder that contains their programs.
+/// Installs packages from conda-forge into a subfolder of `parent`, if needed. Returns the folder that contains their
+/// programs.
 pub(crate) fn conda_in(parent: &Path, packages: &[&str]) -> TaskResult<PathBuf> {
     let folder = parent.join(packages[0].replace('=', "-"));
     if !folder.join("conda-meta/history").exists() {

@@ -18,7 +18,8 @@ pub(super) fn links_to_files(readme: &Path) -> TaskResult<Vec<String>> {
 }
 
 fn parse(text: &str) -> Page {
-    // `[text][label]` without a definition becomes a link that leads nowhere. A plain `[text]` is usually not meant as a link.
+    // `[text][label]` without a definition becomes a link that leads nowhere. A plain `[text]` is usually not meant as
+    // a link.
     let undefined = |link: BrokenLink<'_>| {
         (link.link_type != LinkType::Shortcut).then(|| (format!("[{}]", link.reference).into(), "".into()))
     };

@@ -9,7 +9,8 @@ pub(super) fn dead_links(pages: &Path) -> TaskResult<Vec<String>> {
     links::dead(pages, "html", parse)
 }
 
-/// Finds the examples of `dlocks` that name a crate which an application can't import. The module `backend` is not for applications.
+/// Finds the examples of `dlocks` that name a crate which an application can't import. The module `backend` is not for
+/// applications.
 pub(super) fn examples_with_inner_crates(pages: &Path) -> TaskResult<Vec<String>> {
     let mut problems = Vec::new();
     for page in files(pages, "html")?.into_iter().filter(|page| !page.starts_with("backend")) {
@@ -36,7 +37,8 @@ fn parse(html: &str) -> Page {
     }
 }
 
-/// When `dlocks` shows an item of another crate, rustdoc silently leaves a link in brackets if it can't resolve it there.
+/// When `dlocks` shows an item of another crate, rustdoc silently leaves a link in brackets if it can't resolve it
+/// there.
 fn unresolved(text: &str) -> Vec<String> {
     let names = text.split("[<code>").skip(1).filter_map(|rest| rest.split_once("</code>"));
     names.filter(|(_, after)| after.starts_with(']')).map(|(name, _)| format!("[{name}]")).collect()

@@ -7,7 +7,8 @@ use std::path::Path;
 /// What a newcomer reads for one task: the README, the concepts and a guide.
 const FIRST_READING: usize = 3_500;
 
-/// Whether a page, relative to the repository, is in the manual or is the README of the library, the command or a store.
+/// Whether a page, relative to the repository, is in the manual or is the README of the library, the command or a
+/// store.
 pub(super) fn is_for_users(page: &Path) -> bool {
     if page.starts_with("docs") {
         let is_elsewhere = ["CHANGELOG.md", "CONTRIBUTING.md"].iter().any(|name| page.ends_with(name));
@@ -27,7 +28,8 @@ pub(super) fn excess(top: &Path) -> TaskResult<Vec<String>> {
         let count = introduction + words(guide)?;
         if count > FIRST_READING {
             messages.push(format!(
-                "the README, the concepts and {} have {count} words, and may have {FIRST_READING}; move a rare case into the reference",
+                "the README, the concepts and {} have {count} words, and may have {FIRST_READING}; move a rare case \
+                 into the reference",
                 guide.display()
             ));
         }

@@ -124,7 +124,8 @@ fn of_function(syntax: Syntax<'_>, function: &Value, path: &str, outer: &Value) 
     Some(format!("{{ {kind} f{parameters}({}){clause} {{ let _: {output} = {call}; }} }}", joined(declared, ", ")?))
 }
 
-/// Matches a value against the released fields or variants. The pattern has `..` or `_` only where outside code needs it.
+/// Matches a value against the released fields or variants. The pattern has `..` or `_` only where outside code needs
+/// it.
 fn of_members(syntax: Syntax<'_>, definition: &Value, path: &str) -> Option<String> {
     let is_open = |item: &Value| list(&item["attrs"]).iter().any(|attribute| attribute == "non_exhaustive");
     let arm = |path: &str, owner: &Value| {

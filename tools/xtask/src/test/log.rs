@@ -44,7 +44,8 @@ pub(super) struct Log {
     pub(super) lacks_result: bool,
     /// Whether the program runs the conformance suite.
     pub(super) is_suite: bool,
-    /// Whether any thread has panicked without the mark of a delay. A test may time out because one of its tasks has found a wrong result.
+    /// Whether any thread has panicked without the mark of a delay. A test may time out because one of its tasks has
+    /// found a wrong result.
     has_other_panic: bool,
 }
 
@@ -142,8 +143,8 @@ mod tests {
     #[test]
     fn failures_are_separated_from_tests_that_lack_a_program() {
         let log = Log::parse(&format!(
-            "failures:\n\n---- on_etcd stdout ----\n{MISSING}etcd; install it\n\n---- tokens::grow ----\n3 follows 4\n\n\
-             failures:\n    on_etcd\n\ntest result: FAILED. 12 passed; 2 failed; 3 ignored; 0 measured\n{}",
+            "failures:\n\n---- on_etcd stdout ----\n{MISSING}etcd; install it\n\n---- tokens::grow ----\n3 follows \
+             4\n\nfailures:\n    on_etcd\n\ntest result: FAILED. 12 passed; 2 failed; 3 ignored; 0 measured\n{}",
             panic("main", "no port")
         ));
         assert_eq!((log.passed, log.ignored), (12, 3));
@@ -182,8 +183,8 @@ mod tests {
     #[test]
     fn ignored_tests_are_counted_by_their_cause() {
         let log = Log::parse(
-            "test a ... ignored, full: takes a minute\ntest result: ok. 1 passed; 0 failed; 10 ignored\n\
-             ignored cases: 4 not applicable, 3 not run at this level, 2 not checked\n",
+            "test a ... ignored, full: takes a minute\ntest result: ok. 1 passed; 0 failed; 10 ignored\nignored \
+             cases: 4 not applicable, 3 not run at this level, 2 not checked\n",
         );
         assert_eq!((log.ignored, log.other_level, log.not_checked), (10, 4, 2));
     }

@@ -53,9 +53,11 @@ pub(crate) struct Test {
 
 /// The example that runs once for each store.
 const EXAMPLE_FOR_EACH_STORE: &str = "config_swap";
-/// How many tests of a program run at the same time. This can exceed the number of CPUs, because most tests spend their time waiting.
+/// How many tests of a program run at the same time. This can exceed the number of CPUs, because most tests spend their
+/// time waiting.
 const TEST_THREADS: &str = "4";
-/// This case needs whole CPUs for its time limit, and takes them from the other programs. So it runs only at the full level.
+/// This case needs whole CPUs for its time limit, and takes them from the other programs. So it runs only at the full
+/// level.
 const CROWD: &str = "hundreds_of_waiters_get_the_lock";
 /// These tests need a whole core for their renewals.
 const MANY_LEASES: &str = "ten_thousand_leases";

@@ -78,7 +78,8 @@ pub(super) struct Runner {
     pub(super) cores: usize,
 }
 
-/// A program in its own process group. Dropping this value kills the group, including the servers that the program has started.
+/// A program in its own process group. Dropping this value kills the group, including the servers that the program has
+/// started.
 struct Process(Child);
 
 impl Drop for Process {
@@ -92,7 +93,8 @@ impl Drop for Process {
 
 /// Returns a command that runs in a new session, or at least in a new process group.
 ///
-/// Linux usually divides the CPU time among sessions first. In a shared one, a program's crowd would starve the servers of the others.
+/// Linux usually divides the CPU time among sessions first. In a shared one, a program's crowd would starve the servers
+/// of the others.
 fn isolated(original: &Command) -> Command {
     let mut command;
     if let Some(setsid) = program("setsid") {
@@ -125,8 +127,8 @@ struct Running {
 impl Runner {
     /// Runs all jobs, even if some fail.
     ///
-    /// A test that ran beside another program runs a second time, alone, if it has marked its failure as a delay. No other failure has a
-    /// second try. The conformance suite repeats its own cases.
+    /// A test that ran beside another program runs a second time, alone, if it has marked its failure as a delay. No
+    /// other failure has a second try. The conformance suite repeats its own cases.
     pub(super) fn run(&self, jobs: Vec<Job>) -> TaskResult<Vec<JobResult>> {
         std::fs::create_dir_all(&self.logs).map_err(at(&self.logs))?;
         let mut results = Vec::new();
@@ -239,7 +241,8 @@ mod tests {
 
     const LIMIT: Duration = Duration::from_secs(300);
 
-    /// A program that runs `first` at its first try. At its second try, it prints what it was asked to run, and runs `second`.
+    /// A program that runs `first` at its first try. At its second try, it prints what it was asked to run, and runs
+    /// `second`.
     fn two_tries(first: &str, second: &str) -> String {
         format!("if test -e tried; then echo \"second $0 $*\"; {second}; else touch tried; {first}; fi")
     }

@@ -17,8 +17,8 @@ pub(super) fn print(results: &[JobResult], stores: &[&Store], missing: &[&str], 
     let cpu_time: Duration = results.iter().map(|result| result.first.cpu_time).sum();
     println!("{} programs: {} tests passed; CPU time {cpu_time:.0?}.", results.len(), sum(|log| log.passed));
     println!(
-        "Ignored: {not_applicable} do not apply to their store, {other_level} are not run at this level, \
-         and {not_checked} lack a fault or were not checked for another reason that their log gives."
+        "Ignored: {not_applicable} do not apply to their store, {other_level} are not run at this level, and \
+         {not_checked} lack a fault or were not checked for another reason that their log gives."
     );
     let mut slowest: Vec<_> = results.iter().collect();
     slowest.sort_by_key(|result| std::cmp::Reverse(result.first.took));
@@ -51,7 +51,8 @@ pub(super) fn print(results: &[JobResult], stores: &[&Store], missing: &[&str], 
     Ok(())
 }
 
-/// Names a program's failed tests and its logs. Repeats the first causes, because a CI service may keep only the end of the output.
+/// Names a program's failed tests and its logs. Repeats the first causes, because a CI service may keep only the end of
+/// the output.
 fn describe(result: &JobResult) -> String {
     let tries = || std::iter::once(&result.first).chain(&result.second);
     let failures = tries().filter_map(|tried| Some(format!("{} ({})", tried.failure.as_ref()?, tried.file.display())));

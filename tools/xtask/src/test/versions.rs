@@ -116,7 +116,8 @@ fn conda(packages: &[&str], program: &str) -> TaskResult<PathBuf> {
     Ok(conda_in(&root().join("target/versions"), packages)?.join(program))
 }
 
-/// Installs the servers, and returns jobs such as `dlock-sql/mariadb@mysql-8.4`. Adds a server that can't be installed to `not_run`.
+/// Installs the servers, and returns jobs such as `dlock-sql/mariadb@mysql-8.4`. Adds a server that can't be installed
+/// to `not_run`.
 pub(super) fn jobs(built: &[Built], options: &Test, not_run: &mut Vec<String>) -> Vec<Job> {
     let mut jobs = Vec::new();
     for version in VERSIONS {

@@ -19,7 +19,8 @@ impl Weight {
     /// The weight of a program that the table lacks.
     const SMALL: Self = Self { seconds: 0, load: 50 };
 
-    /// The weight of the program with this name, such as `dlock-redis/conformance`. The longest matching name in the table counts.
+    /// The weight of the program with this name, such as `dlock-redis/conformance`. The longest matching name in the
+    /// table counts.
     pub(super) fn of(name: &str) -> Self {
         let matching = table().filter(|(start, _)| name.starts_with(start));
         matching.max_by_key(|(start, _)| start.len()).map_or(Self::SMALL, |(_, weight)| weight)

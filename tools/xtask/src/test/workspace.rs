@@ -104,7 +104,8 @@ impl Workspace {
         })
     }
 
-    /// Selects the wanted packages with all features. Without `protoc`, leaves out the packages and features that need it.
+    /// Selects the wanted packages with all features. Without `protoc`, leaves out the packages and features that need
+    /// it.
     pub(super) fn select(&self, has_protoc: bool, has_firestore: bool) -> Selection {
         let (packages, left_out): (Vec<_>, Vec<_>) =
             self.wanted().cloned().partition(|package| has_protoc || !self.always_needs_protoc(package));

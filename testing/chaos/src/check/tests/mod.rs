@@ -108,7 +108,8 @@ fn a_correct_history_has_no_violations() {
     script.validity_check(20, one, true, 1_000);
     script.request(21, one, None, 0, true);
     script.request(22, one, Some(0), 0, true);
-    // The first holder is paused after checking its lock but before writing. Meanwhile, the next holder reads the value.
+    // The first holder is paused after checking its lock but before writing. Meanwhile, the next holder reads the
+    // value.
     script.validity_check(900, one, true, 1_000);
     let two = script.acquire(1_100, 1, Exclusive, 7, 2_000);
     script.request(1_110, two, None, 1, true);

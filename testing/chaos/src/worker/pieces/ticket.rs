@@ -14,7 +14,8 @@ use tokio::time::timeout;
 
 /// The time of each ticket. A renewal asks for the same, and gets [`Ticket::STEP_TTL`].
 const TIME: Duration = Duration::from_millis(1_500);
-/// How long after its creation a ticket may be renewed. With more renewals, a ticket that nobody adopts would never end.
+/// How long after its creation a ticket may be renewed. With more renewals, a ticket that nobody adopts would never
+/// end.
 const RENEWED_FOR: Nanos = 700_000_000;
 /// How long after its creation workers try to adopt a ticket. This outlasts a renewed ticket.
 const TRIED_FOR: Nanos = 33_000_000_000;
