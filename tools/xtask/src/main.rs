@@ -18,6 +18,7 @@ mod services;
 mod shell;
 mod test;
 mod verify;
+mod width;
 
 use clap::{Parser, Subcommand};
 use std::process::ExitCode;
@@ -56,7 +57,7 @@ enum Task {
     ReleasedApi(released_api::ReleasedApi),
     /// Feed random data to all code that parses external input
     Fuzz(fuzz::Fuzz),
-    /// Run all checks that need no server: format, lints, docs, dependencies, the public API
+    /// Run all checks that need no server: format, width, lints, docs, dependencies, the public API
     Verify {
         /// Also check each feature alone, macOS, Windows, the packages and the scratch services
         #[arg(long)]

@@ -3,10 +3,10 @@
 use crate::install::{conda_tool, provide_all};
 use crate::minimum_rust::check_dependencies;
 use crate::package::{package, published, target_folder};
-use crate::pages;
 use crate::readme::readme;
 use crate::services::{Services, services};
 use crate::shell::{TaskResult, at, cargo, output, root, run};
+use crate::{pages, width};
 use dlock_fixtures::Store;
 use std::collections::{BTreeMap, HashSet};
 use std::process::Command;
@@ -28,6 +28,7 @@ const NO_PROVIDER: &str =
 pub(crate) fn verify(full: bool) -> TaskResult {
     provide_all(&["protoc"])?;
     run(&mut cargo(&["fmt", "--all", "--check"]))?;
+    width::check()?;
     check_spelling()?;
     pages::check()?;
     check_dependencies()?;

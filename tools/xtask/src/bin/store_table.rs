@@ -49,11 +49,24 @@ fn parameters(table: &StoreTable) -> String {
         let names: Vec<_> = common.into_iter().map(with_default).collect();
         text += &format!(" [Shared](#shared-parameters): {}.", names.join(", "));
     }
+    text = wrapped(&text);
     text += if own.is_empty() { "\n" } else { "\n\n| parameter | meaning | default |\n|---|---|---|\n" };
     for Parameter { name, help, default, selects_locks, .. } in own {
         text += &format!("| `{name}`{} | {help} | {default} |\n", if *selects_locks { " †" } else { "" });
     }
     text
+}
+
+/// Breaks a paragraph into lines of at most 120 columns.
+fn wrapped(paragraph: &str) -> String {
+    let mut lines: Vec<String> = Vec::new();
+    for word in paragraph.split(' ') {
+        match lines.last_mut() {
+            Some(line) if line.chars().count() + word.chars().count() < 120 => line.extend([" ", word]),
+            _ => lines.push(word.to_owned()),
+        }
+    }
+    lines.join("\n")
 }
 
 fn with_default(Parameter { name, default, .. }: &Parameter) -> String {

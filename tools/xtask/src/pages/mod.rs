@@ -55,7 +55,7 @@ fn report(problems: &[String]) -> TaskResult {
 }
 
 /// Returns the files with this extension, relative to `top`. Leaves out hidden folders and those of builds.
-fn files(top: &Path, extension: &str) -> TaskResult<Vec<PathBuf>> {
+pub(crate) fn files(top: &Path, extension: &str) -> TaskResult<Vec<PathBuf>> {
     let mut found = Vec::new();
     let mut folders = vec![PathBuf::new()];
     while let Some(folder) = folders.pop() {
