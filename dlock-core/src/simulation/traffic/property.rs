@@ -63,7 +63,7 @@ impl Workload {
         // The store is idle for four fifths of the time, also in the second of a burst. A call needs two requests.
         let groups = clients.iter().flat_map(|client| client.healthy.iter().chain(&client.neighbours));
         let requests = groups.map(|callers| 2 * highest_rate(callers)).sum::<u32>();
-        route.service_time = (SECOND / 5 / requests).min(route.round_trip / 4) * pick(&[0, 1]);
+        route.service_time = (SECOND / 5 / requests.max(1)).min(route.round_trip / 4) * pick(&[0, 1]);
         Self { route, answer_time, clients }
     }
 
