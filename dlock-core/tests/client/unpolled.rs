@@ -41,7 +41,7 @@ async fn try_that_is_dropped_at_any_moment_of_its_help_leaves_nothing_behind() {
         async move {
             if (&mut tried).now_or_never().is_none() {
                 tokio::time::sleep(SECOND * (number % 20) / 1_000).await;
-                if number % 3 == 0 {
+                if number.is_multiple_of(3) {
                     assert!(tried.await.unwrap().is_some());
                 }
             }

@@ -78,8 +78,8 @@ fn is_wide_prose(line: &str) -> bool {
 }
 
 fn is_one_link_or_code_span(line: &str) -> bool {
-    let parts = if line.starts_with('`') {
-        line[1..].split_once('`')
+    let parts = if let Some(code) = line.strip_prefix('`') {
+        code.split_once('`')
     } else if line.starts_with('[') || line.starts_with("![") {
         line.split_once("](")
     } else {
