@@ -8,6 +8,7 @@ use super::membership::{Purpose, Question, Questions};
 use super::message::{Instruction, Report};
 use super::process::{Process, first_exit};
 use super::sessions::Role;
+use super::witness::SeenWitness;
 use crate::exit::{self, SIGNAL, SOFTWARE};
 use crate::signals::Signals;
 use crate::{messages, text};
@@ -170,7 +171,7 @@ impl Supervisor {
                 biased;
                 number = signals.next() => own_signal = Some((number, self.clock.now())),
                 instruction = Instruction::read(instructions), if is_connected => match instruction {
-                    Some(Instruction::Witness(witness)) => self.job.witness = Some(witness),
+                    Some(Instruction::Witness(witness)) => self.job.witness = Some(SeenWitness::new(witness)),
                     Some(Instruction::Start) if self.terminated_at.is_none() => {
                         start()?;
                         self.started_at = self.clock.now();

@@ -2,7 +2,7 @@
 
 use super::process::{Process, children};
 use super::sessions::{Role, Sessions};
-use super::witness::has_termination_signal;
+use super::witness::SeenWitness;
 use super::wrapper::Wrapper;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process, test_kill_process_group};
@@ -23,7 +23,7 @@ pub(super) struct Job {
     /// The job's further sessions.
     pub(super) sessions: Sessions,
     /// Shows a signal to the caller's group, which may end a wrapper before `dlock` reports that signal.
-    pub(super) witness: Option<Pid>,
+    pub(super) witness: Option<SeenWitness>,
     /// The command's process group, unless the command runs in the caller's group.
     own_group: Option<Pid>,
     /// Children of the root that the command did not start.
@@ -100,7 +100,7 @@ impl Job {
             let group = self.own_group.filter(|group| test_kill_process_group(*group) != Err(Errno::SRCH));
             return group.map(|group| self.member(Target::Group(group), None)).into_iter().collect();
         }
-        self.sessions.begin_look(|| self.witness.is_some_and(has_termination_signal));
+        self.sessions.begin_look(|| self.witness.is_some_and(SeenWitness::has_termination_signal));
         let mut found: Vec<Descendant> = Vec::new();
         let top = children(self.root).into_iter().filter(|pid| !self.outsiders.contains(pid));
         let mut unvisited: Vec<(Pid, Option<usize>)> = top.map(|pid| (pid, None)).collect();

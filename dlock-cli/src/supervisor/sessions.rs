@@ -4,12 +4,16 @@
 //! terminating signal, the command has not returned by itself, and its session stays.
 
 use super::process::Process;
-use rustix::process::{Pid, Signal, WaitStatus, getpid};
+use rustix::process::{Pid, WaitStatus, getpid};
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 /// A session is forgotten when this many looks in a row have found no process in it, because its id may be reused. One
 /// look can miss a process whose parent is just exiting.
 const EMPTY_LOOKS: u8 = 20;
+
+/// A wrapper exits with 128 plus the number of the signal that has ended its command.
+const STATUSES_OF_SIGNALS: RangeInclusive<i32> = 129..=192;
 
 /// Why a process keeps a session in the job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,12 +94,12 @@ impl Sessions {
     /// Notes the status of a child that has ended. A command becomes such a child if its wrapper dies first.
     pub(super) fn reaped(&mut self, pid: Pid, status: WaitStatus) {
         let has_died = status.terminating_signal().is_some();
-        // Ctrl-C in a wrapper's own terminal reaches only the command.
-        let shows_ctrl_c = status.exit_status() == Some(crate::exit::of_signal(Signal::INT.as_raw()).into());
+        // A crash, or Ctrl-C in a wrapper's own terminal, reaches only the command.
+        let shows_signal = status.exit_status().is_some_and(|status| STATUSES_OF_SIGNALS.contains(&status));
         for session in self.sessions.values_mut() {
             for keeper in session.keepers.iter().filter(|keeper| keeper.process.pid == pid) {
                 match keeper.role {
-                    Role::Wrapper => session.was_killed |= has_died || shows_ctrl_c,
+                    Role::Wrapper => session.was_killed |= has_died || shows_signal,
                     Role::Command => session.was_killed = has_died,
                     Role::Nested => {}
                 }

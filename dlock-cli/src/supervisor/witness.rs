@@ -58,13 +58,32 @@ impl Drop for Witness {
     }
 }
 
-/// Whether the group of this witness has received a termination signal that `dlock` has not reported yet.
-pub(super) fn has_termination_signal(witness: Pid) -> bool {
-    use rustix::process::Signal;
-    let Some(process) = Process::read(witness) else { return false };
-    // A signal that `dlock` ignores, as under `nohup`, stays pending for ever.
-    let has_received = |signal: Signal| !process.ignores(signal) && is_pending(witness, signal.as_raw());
-    [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT].into_iter().any(has_received)
+/// The witness, as the supervisor sees it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SeenWitness {
+    pid: Pid,
+    /// Whether `dlock` leads a session with a terminal, as under `ssh -t`. A hang-up then signals only `dlock`.
+    is_below_leader: bool,
+}
+
+impl SeenWitness {
+    pub(super) fn new(pid: Pid) -> Self {
+        let is_below_leader =
+            |own: Process| own.has_terminal && Pid::from_raw(own.session).is_some_and(|leader| own.is_child_of(leader));
+        Self { pid, is_below_leader: Process::read(pid).is_some_and(is_below_leader) }
+    }
+
+    /// Whether `dlock` has received a termination signal that it may not have reported yet.
+    pub(super) fn has_termination_signal(self) -> bool {
+        use rustix::process::Signal;
+        let Some(process) = Process::read(self.pid) else { return false };
+        let has_hung_up = self.is_below_leader && !process.has_terminal;
+        let has_received =
+            |signal: Signal| is_pending(self.pid, signal.as_raw()) || signal == Signal::HUP && has_hung_up;
+        // A signal that `dlock` ignores, as under `nohup`, stays pending for ever.
+        let signals = [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT];
+        signals.into_iter().any(|signal| !process.ignores(signal) && has_received(signal))
+    }
 }
 
 /// The main function of the witness. Discards the signals that `dlock` names, until `dlock` has exited.

@@ -1,7 +1,7 @@
 //! What the command of `su`, `runuser`, `sudo` or `script` leaves behind is a daemon, unless a signal has ended that
 //! command, or a nested `dlock` needs the job's lock.
 
-use crate::common::{Replica, SOON, TestStore};
+use crate::common::{Replica, SOON, TestStore, wait_for_exit};
 use crate::pty::Terminal;
 use crate::wrappers::{Wrapper, four_at_once, open_to_all, pid, public_dlock, read, require};
 use dlock_fixtures::wait_until;
@@ -178,6 +178,33 @@ fn what_an_interrupted_command_leaves_behind_stays_in_the_job() {
     // In this respect, `runuser` is `su`.
     let wrappers = [Wrapper::Su, Wrapper::Sudo, Wrapper::Script];
     four_at_once(wrappers.into_iter().flat_map(|one| interruptions.map(|how| (one, how))), worker_ends_with_the_job);
+}
+
+#[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs root; use `cargo xtask test`")]
+fn what_a_crashed_command_leaves_behind_stays_in_the_job() {
+    let store = &with_start_script(TestStore::local());
+    fs::write(store.path("work"), format!("ulimit -c 0; sh start worker; {}; kill -ABRT $$", until("seen"))).unwrap();
+    let look = format!("({}; {LOOK}; echo >seen) </dev/null &", until("worker"));
+    let job = format!("({look}); exec {}", Wrapper::Su.around("exec sh work"));
+    assert!(finish(store, run(store, "--linger 100ms", &job, false), &["worker"]).is_empty());
+}
+
+/// As under `ssh -t`, only `dlock` gets the signal. `sudo` notices the hang-up itself, and a shell hides its status.
+#[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs root; use `cargo xtask test`")]
+fn what_a_command_leaves_behind_at_a_hang_up_stays_in_the_job() {
+    let store = &with_start_script(TestStore::local());
+    let step = Wrapper::Sudo.around(&format!("sh start worker; {}", until("never")));
+    let look = format!("({}; {LOOK}; echo $$ >ready) </dev/null &", until("worker"));
+    fs::write(store.path("job"), format!("({look}); {step}; true")).unwrap();
+    let (terminal, dlock) = Terminal::open(Terminal::shell(store, "exec $DLOCK run --linger 100ms k -- sh job", true));
+    pid(store, "ready");
+    drop(terminal);
+    wait_for_exit(dlock, SOON);
+    let worker = pid(store, "worker");
+    let has_survived = is_running(worker) && kill_process(worker, Signal::KILL).is_ok();
+    assert!(!has_survived);
 }
 
 /// The command of `su` goes on without its wrapper, and then returns. That of `script` dies with its terminal.

@@ -36,14 +36,19 @@ impl Terminal {
         command
     }
 
-    pub(crate) fn start(mut shell: Command) -> Self {
+    /// Starts `shell` without reading its output. Dropping the file hangs up the terminal.
+    pub(crate) fn open(mut shell: Command) -> (File, Child) {
         let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).unwrap();
         grantpt(&master).unwrap();
         unlockpt(&master).unwrap();
         let name = ptsname(&master, Vec::new()).unwrap();
         let open = || rustix::fs::open(&*name, OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC, Mode::empty()).unwrap();
         let child = shell.stdin(open()).stdout(open()).stderr(open()).spawn().unwrap();
-        let keyboard = File::from(master);
+        (File::from(master), child)
+    }
+
+    pub(crate) fn start(shell: Command) -> Self {
+        let (keyboard, child) = Self::open(shell);
         let mut screen = keyboard.try_clone().unwrap();
         let shown = Arc::new(Mutex::new(String::new()));
         let reader = std::thread::spawn({
