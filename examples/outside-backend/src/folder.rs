@@ -196,7 +196,7 @@ fn files(folder: PathBuf) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// dlock retries only `Unavailable`, and a retry does not help against a missing permission.
+/// Only `Unavailable` counts as an outage, and waiting does not help against a missing permission.
 pub(crate) fn failed(error: io::Error) -> Error {
     let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
     let kind = if is_denied { ErrorKind::Unauthorized } else { ErrorKind::Unavailable };

@@ -9,6 +9,7 @@ use std::sync::Mutex;
 use tokio::sync::Semaphore;
 
 /// The most requests in flight, for holders and for others each. So a client has at most twice this many connections.
+/// All clients together must stay below the server's limit. Redis allows 10,000, but for PostgreSQL's 100, use 5.
 const IN_FLIGHT: usize = 40;
 
 pub(crate) struct Server {
@@ -77,7 +78,7 @@ impl Server {
 
 const FOREIGN_DATA: &str = "the stored data is not a lock; give the locks a database of their own";
 
-/// dlock retries only `Unavailable`. The other kinds tell the user what to repair.
+/// Only `Unavailable` counts as an outage. The other kinds tell the user what to repair.
 fn classify(error: RedisError) -> Error {
     use redis::ErrorKind::{AuthenticationFailed, Parse};
     let classified = match (error.kind(), error.code()) {
