@@ -126,6 +126,14 @@ impl Hold {
         }
     }
 
+    /// Gives the task until `end` to receive its guard, unless it is already too late.
+    pub(crate) fn offer_until(&self, end: Moment, now: Moment) {
+        self.change(now, |state| match state {
+            HoldState::Offered { until } => HoldState::Offered { until: until.max(end) },
+            state => state,
+        });
+    }
+
     /// The task receives its guard. Returns the state before.
     pub(super) fn start(&self, max_hold: Option<Duration>, now: Moment) -> HoldState {
         let until = max_hold.map_or(Moment::MAX, |limit| now + limit);

@@ -164,15 +164,43 @@ fn lock_of_a_try_that_nobody_polls_is_released_and_requested_again() {
             simulate(0, |site| async move {
                 let locks = site.client(&Route::of(millis(100)));
                 let mut kept = locks.lock("k").ttl(ttl).try_acquire();
-                for _ in 0..5 {
-                    assert!((&mut kept).now_or_never().is_none());
-                    site.clock.sleep(pause).await;
-                    assert!(site.memory.is_empty() || pause < 2 * SECOND);
-                }
+                assert!((&mut kept).now_or_never().is_none());
+                site.clock.sleep(pause).await;
+                assert!(site.memory.is_empty() || pause < 2 * SECOND);
                 kept.await.unwrap().expect("nobody else holds the lock").check().unwrap();
             });
         }
     }
+}
+
+#[test]
+fn try_whose_caller_is_always_slow_gets_its_lock() {
+    for pause in [millis(1_300), 5 * SECOND] {
+        simulate(0, |site| async move {
+            let locks = site.client(&Route::of(millis(100)));
+            let mut tried = locks.lock("k").try_acquire();
+            for _ in 0..4 {
+                if let Some(guard) = (&mut tried).now_or_never() {
+                    return guard.unwrap().expect("nobody else holds the lock").check().unwrap();
+                }
+                site.clock.sleep(pause).await;
+            }
+            panic!("the try still asks");
+        });
+    }
+}
+
+#[test]
+fn try_that_is_polled_rarely_keeps_its_lock_for_a_ttl_at_most() {
+    simulate(0, |site| async move {
+        let locks = site.client(&Route::of(millis(100)));
+        let mut kept = locks.lock("k").ttl(3 * SECOND).try_acquire();
+        for _ in 0..5 {
+            assert!((&mut kept).now_or_never().is_none());
+            site.clock.sleep(4 * SECOND).await;
+            assert!(site.memory.is_empty());
+        }
+    });
 }
 
 #[test]
