@@ -99,7 +99,7 @@ async fn user_needs_its_password_and_only_the_keys_under_the_prefix() {
         assert!(!shown.contains("hunter2"), "{shown}");
     }
     let unknown = connect(&format!("etcd://{at}?cacert=x")).await.unwrap_err();
-    assert!(unknown.to_string().contains("ca, cert, domain, key"), "{unknown}");
+    assert!(unknown.to_string().contains("ca, cert, domain, in_flight, key"), "{unknown}");
 }
 
 /// Only etcd 3.4.42, 3.5.28, 3.6.9 and later check the token of a keep-alive.
