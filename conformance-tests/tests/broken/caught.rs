@@ -385,7 +385,8 @@ pub(crate) const NAMED: &[(&str, &[(Flaw, &str)])] = &[
     ("hand_over::lost_connection_is_no_proof", &[(Flaw::RestoredWatchLosesEvents, "watch_hand_over")]),
     ("hand_over::dropped_watches_end_on_the_server", &[
         (Flaw::DroppedWatchStaysOpen, "SessionStore::watch"),
-        (Flaw::DroppedWatchStaysUntilItsEvent, "SessionStore::watch for a shared lock"),
+        // Shared waiters always show this flaw. On a busy machine, the exclusive ones may show it first.
+        (Flaw::DroppedWatchStaysUntilItsEvent, "have called SessionStore::watch"),
     ]),
     ("parking::late_deletion_spares_a_lock_that_has_moved",
         &[(Flaw::DeleteComparesOnlyTheName, "SessionStore::delete")]),
