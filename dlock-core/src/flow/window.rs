@@ -9,6 +9,9 @@ use std::time::Duration;
 /// The window of an idle client.
 pub(super) const INITIAL: usize = 16;
 
+/// Calls come in waves, so up to this size, only a lone request shows that slots are unused.
+const MOST_KEPT: f64 = 128.0;
+
 #[derive(Default)]
 pub(super) struct Window {
     size: f64,
@@ -22,6 +25,7 @@ pub(super) struct Window {
 pub(super) struct Load {
     window: f64,
     used: f64,
+    is_lone: bool,
 }
 
 impl Load {
@@ -40,8 +44,8 @@ impl Window {
         in_flight as f64 + 1.0 <= self.size
     }
 
-    pub(super) fn load(&self, in_flight: usize) -> Load {
-        Load { window: self.size, used: self.size.min(in_flight as f64) }
+    pub(super) fn load(&self, in_flight: usize, has_waited: bool) -> Load {
+        Load { window: self.size, used: self.size.min(in_flight as f64), is_lone: in_flight == 1 && !has_waited }
     }
 
     /// A request has taken longer than `target`. Only the used part of the window has caused that.
@@ -52,9 +56,14 @@ impl Window {
     /// An answer has come in time. One more slot per answer doubles the window in each round trip. Unused slots go
     /// again, because other clients may have taken their capacity.
     pub(super) fn follow(&mut self, demand: usize, load: Load, time: Duration, target: Duration) {
-        let fitting = load.window * target.div_duration_f64(time) + 1.0;
-        let largest = fitting.clamp(self.size, self.size + 1.0).min(self.largest);
-        self.size = (demand.max(INITIAL) as f64).clamp(self.size - 1.0, largest);
+        let fitting = (load.window * target.div_duration_f64(time) + 1.0).min(self.largest);
+        let kept = if load.is_lone || self.size > MOST_KEPT { self.size - 1.0 } else { self.size };
+        self.size = (demand.max(INITIAL) as f64).clamp(kept, fitting.clamp(self.size, self.size + 1.0));
+    }
+
+    /// No request waits, so the slots of a large burst go again.
+    pub(super) fn trim(&mut self) {
+        self.size = self.size.min(MOST_KEPT).max(self.size - 1.0);
     }
 
     pub(super) fn take_one(&mut self) {

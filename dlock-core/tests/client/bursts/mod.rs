@@ -353,6 +353,22 @@ async fn burst_of_slow_notes_delays_neither_a_lock_nor_the_record_of_a_run() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn repeated_batch_does_not_wait_for_the_window_to_grow_again() {
+    run(|locks, server| async move {
+        let round_trip = 10 * EACH;
+        server.distance.set(round_trip).unwrap();
+        for batch in 0..8 {
+            let began = locks.clock().now();
+            let guards = acquire_many(&locks, 100).await;
+            burst(guards.into_iter().map(LockGuard::release)).await;
+            let took = locks.clock().now().since(began);
+            assert!(batch < 5 || took < 3 * round_trip, "batch {batch} took {took:?}");
+        }
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn item_that_has_arrived_with_an_earlier_one_waits_for_no_turn() {
     run(|locks, _| async move {
         let _guards = acquire_many(&locks, 10).await;
