@@ -37,12 +37,12 @@ async fn tasks_with_a_ttl_each_have_only_a_few_entries() {
     serve_crowd(8, |lock, task| lock.ttl(SECOND * (30 + task))).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn burst_of_keys_has_a_limited_number_of_unanswered_requests() {
     let in_flight = Arc::new(AtomicUsize::new(0));
     let most = Arc::new(AtomicUsize::new(0));
     let counted = most.clone();
-    let backend = Hooked::new(move |step, _| {
+    let mut backend = Hooked::new(move |step, _| {
         let (in_flight, most) = (in_flight.clone(), most.clone());
         Box::pin(async move {
             if matches!(step, Step::Try | Step::Acquire) {
@@ -53,6 +53,8 @@ async fn burst_of_keys_has_a_limited_number_of_unanswered_requests() {
             Ok(())
         })
     });
+    // With real time, a busy machine would make some requests look overtaken, and these lose their slots.
+    backend.memory = Memory::with_clock(Clock::manual());
     let locks = Locks::new(backend).unwrap();
     let waited = try_join_all((0..1_500).map(|key| locks.lock(format!("w{key}")).acquire()));
     let tried = try_join_all((0..1_500).map(|key| locks.lock(format!("t{key}")).try_acquire()));
