@@ -7,6 +7,8 @@
 mod commit_5c2d6800;
 #[rustfmt::skip]
 mod commit_7c605ca7;
+#[rustfmt::skip]
+mod commit_8da21bd8;
 mod commit_953303f;
 #[rustfmt::skip]
 mod commit_9a961fdc;
@@ -16,6 +18,7 @@ mod commit_a3f40433;
 mod commit_b98f3f50;
 #[rustfmt::skip]
 mod commit_fe7b3852;
+mod hidden_8da21bd8;
 mod hidden_9a961fdc;
 mod hidden_fe7b3852;
 

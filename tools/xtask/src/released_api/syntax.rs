@@ -5,9 +5,10 @@ use serde_json::Value;
 use std::collections::HashMap;
 
 /// The crates that define a type in a private module, and export it from the crate's root.
-const EXPORTED_AT_ROOT: [(&str, &str); 12] = [
+const EXPORTED_AT_ROOT: [(&str, &str); 13] = [
     ("aws_credential_types", "aws_credential_types"),
     ("bytes", "bytes"),
+    ("etcd_client", "etcd_client"),
     ("http", "http"),
     ("mongodb", "mongodb"),
     ("object_store", "object_store"),
