@@ -158,15 +158,15 @@ fn close_starts_and_repeats_no_try() {
 
 #[test]
 fn lock_of_a_try_that_nobody_polls_is_released_and_requested_again() {
-    // With these pauses, the next poll comes during the release, and after it.
-    for pause in [millis(1_120), 5 * SECOND] {
+    // With these delays, the next poll comes during the release, and after it.
+    for delay in [millis(120), 4 * SECOND] {
         for ttl in [millis(500), 30 * SECOND] {
             simulate(0, |site| async move {
                 let locks = site.client(&Route::of(millis(100)));
                 let mut kept = locks.lock("k").ttl(ttl).try_acquire();
                 assert!((&mut kept).now_or_never().is_none());
-                site.clock.sleep(pause).await;
-                assert!(site.memory.is_empty() || pause < 2 * SECOND);
+                site.clock.sleep(ttl.max(SECOND) + delay).await;
+                assert!(site.memory.is_empty() || delay < SECOND);
                 kept.await.unwrap().expect("nobody else holds the lock").check().unwrap();
             });
         }
