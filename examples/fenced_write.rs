@@ -1,4 +1,4 @@
-//! A paused holder loses its lock, and its late write to a bank account is refused: `cargo run --example fenced_write`
+//! A paused holder loses its lock, and its late write to a bank account is rejected: `cargo run --example fenced_write`
 
 use dlocks::fence::{Gate, StaleToken};
 use dlocks::{Clock, FencingToken, Locks, memory::Memory};
@@ -14,7 +14,7 @@ struct Account {
 }
 
 impl Account {
-    /// Reads the balance. The account records the token on reads too, so that it can refuse late writes from earlier
+    /// Reads the balance. The account records the token on reads too, so that it can reject late writes from earlier
     /// holders.
     fn read(&self, token: FencingToken) -> Result<i64, StaleToken> {
         let balance = self.balance.lock().unwrap_or_else(PoisonError::into_inner);
@@ -45,7 +45,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let second = locks.lock("account/7").acquire().await?;
     let seen_by_second = account.read(second.token())?;
 
-    // The first holder resumes without noticing the pause, and writes. The bank account refuses this write, because it
+    // The first holder resumes without noticing the pause, and writes. The bank account rejects this write, because it
     // has already seen the second holder's larger token.
     let refused = account.write(seen_by_first + 10, first.token()).expect_err("the token is stale");
     println!("the late write was refused: {refused}");

@@ -29,7 +29,7 @@ async fn main() -> Result<(), AppError> {
     while report.history().await?.last_success.is_none() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    // The replicas are shut down one by one, and the others go on.
+    // The replicas are shut down one by one, and the others continue.
     for (locks, job) in replicas {
         tokio::time::sleep(Duration::from_secs(1)).await;
         job.stop().await?;

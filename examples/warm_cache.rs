@@ -1,4 +1,4 @@
-//! Many requests miss a cache at once, and only one computes the value: `cargo run --example warm_cache`
+//! Many requests miss a cache simultaneously, and only one computes the value: `cargo run --example warm_cache`
 
 use dlocks::Locks;
 use std::sync::OnceLock;
@@ -19,7 +19,7 @@ async fn price(locks: &Locks) -> dlocks::Result<u64> {
     if let Some(price) = lock.clone().shared().run(async |_| CACHE.get()).await? {
         return Ok(*price);
     }
-    // That request has failed or crashed. Trying again could meet other readers for ever, so wait in the queue.
+    // That request has failed or crashed. Trying again could meet other readers indefinitely, so wait in the queue.
     lock.run(|_| fill()).await
 }
 

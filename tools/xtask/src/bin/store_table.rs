@@ -1,8 +1,7 @@
 //! Prints a document with its generated tables brought up to date. `cargo xtask readme` saves the result.
 
-use dlocks::backend::{Driver, Parameter, StoreTable};
+use dlocks::backend::{Capabilities, Driver, Lifetime, Parameter, StoreTable, Wake};
 use dlocks::memory::Memory;
-use dlocks::{Capabilities, Lifetime, Wake};
 use std::time::Duration;
 
 /// The parameters that the page explains once for all stores.
@@ -73,7 +72,8 @@ fn with_default(Parameter { name, default, .. }: &Parameter) -> String {
     if default.is_empty() { format!("`{name}`") } else { format!("`{name}` (default {default})") }
 }
 
-/// Returns the name, the URL, the cargo features and the capabilities of each store.
+/// Returns the name, the URL, the cargo feature and the capabilities of each store. Servers with the same protocol,
+/// such as MySQL and MariaDB, count as one store.
 fn stores() -> Vec<(&'static str, &'static str, &'static str, Capabilities)> {
     vec![
         ("memory", "`memory:`", "-", Memory::CAPABILITIES),
@@ -86,7 +86,8 @@ fn stores() -> Vec<(&'static str, &'static str, &'static str, Capabilities)> {
         ("DynamoDB", "`dynamodb://table?region=…`", "`dynamo`", dlocks::dynamo::DYNAMO_CAPABILITIES),
         ("Firestore", "`firestore://project/collection`", "`firestore`", dlocks::firestore::FIRESTORE_CAPABILITIES),
         ("Cosmos DB", "`cosmos://account/database/container`", "`cosmos`", dlocks::cosmos::COSMOS_CAPABILITIES),
-        ("S3, Azure Blob", "`s3://bucket`, `az://container`", "`s3`, `azure`", dlocks::object::OBJECT_CAPABILITIES),
+        ("S3", "`s3://bucket`", "`s3`", dlocks::object::OBJECT_CAPABILITIES),
+        ("Azure Blob", "`az://container`", "`azure`", dlocks::object::OBJECT_CAPABILITIES),
         // Google allows one write per second to an object.
         ("Google Cloud Storage", "`gs://bucket`", "`gcs`", with_shortest_ttl(dlocks::object::OBJECT_CAPABILITIES, 15)),
         ("PostgreSQL", "`postgres://host/database`", "`sql`", dlocks::sql::POSTGRES_CAPABILITIES),
@@ -111,15 +112,18 @@ fn timings() -> String {
     for (name, url, feature, capabilities) in &stores() {
         let name = readme_of(feature).map_or_else(|| (*name).to_owned(), |path| format!("[{name}](../../{path})"));
         let parks = if *feature == "`zk`" { "no" } else { "yes" };
-        text += &format!("| {name} | {url} | {feature} | {} | {parks} |\n", columns(capabilities).join(" | "));
+        let [noticed, free_after, shortest_ttl] = columns(capabilities);
+        // The store in memory ends with its process.
+        let free_after = if *url == "`memory:`" { "-" } else { free_after.as_str() };
+        text += &format!("| {name} | {url} | {feature} | {noticed} | {free_after} | {shortest_ttl} | {parks} |\n");
     }
     text
 }
 
-/// Returns the path of the README of the crate that the first of these features enables.
-fn readme_of(features: &str) -> Option<String> {
-    let feature = features.split('`').nth(1)?;
-    Some(format!("dlock-{}/README.md", if ["s3", "gcs"].contains(&feature) { "object" } else { feature }))
+/// Returns the path of the README of the crate that this feature enables.
+fn readme_of(feature: &str) -> Option<String> {
+    let feature = feature.split('`').nth(1)?;
+    Some(format!("dlock-{}/README.md", if ["s3", "azure", "gcs"].contains(&feature) { "object" } else { feature }))
 }
 
 fn with_shortest_ttl(mut capabilities: Capabilities, seconds: u64) -> Capabilities {
@@ -131,7 +135,7 @@ fn columns(capabilities: &Capabilities) -> [String; 3] {
     let Capabilities { shared, permits, .. } = *capabilities;
     assert!(shared && permits, "the manual says that all stores have shared locks and permits");
     let noticed = match capabilities.wake {
-        Wake::Event => "at once".to_owned(),
+        Wake::Event => "immediately".to_owned(),
         Wake::Poll(interval) => format!("within {interval:?}"),
     };
     let ttl = if capabilities.lifetime == Lifetime::Session { "its session's TTL" } else { "its TTL" };
