@@ -6,6 +6,7 @@ use crate::client::lazy::LazyBackend;
 use crate::client::runtime::ClientRuntime;
 use crate::memory::Memory;
 use crate::moving::{self, backend::MovingBackend, offset::OffsetBackend};
+use crate::types::location::Location;
 use crate::url::hints;
 use crate::url::table::{PathKind, StoreTable};
 use crate::{Error, ErrorKind, LockBackend, Locks, Moment, Result, StoreUrl};
@@ -84,6 +85,10 @@ impl Registry {
             driver.describe(&mut url);
         }
         url.check_end().map(|()| url)
+    }
+
+    pub(crate) fn location_of(&self, url: &StoreUrl) -> Location {
+        self.described(url.clone()).map_or(Location::Doubtful, |url| url.location())
     }
 
     fn tables(&self) -> Vec<&'static StoreTable> {
@@ -186,7 +191,7 @@ impl Registry {
     pub(crate) async fn connect_store(&self, url: &StoreUrl) -> Result<Arc<dyn LockBackend>> {
         let offset = url.token_offset()?;
         let (driver, url) = self.resolve(url)?;
-        let backend = Box::pin(driver.call("connect", &url, &*driver.connect)).await?;
+        let backend = Box::pin(driver.call("connect", &url, &*driver.connect)).await.map_err(with_reported_address)?;
         Ok(OffsetBackend::wrap(backend, offset))
     }
 
@@ -226,7 +231,7 @@ impl Registry {
     async fn init_store(&self, url: &StoreUrl) -> Result<Option<String>> {
         let (driver, url) = self.resolve(url)?;
         let Some(init) = &driver.init else { return Ok(None) };
-        Box::pin(driver.call("init", &url, &**init)).await.map(Some)
+        Box::pin(driver.call("init", &url, &**init)).await.map(Some).map_err(with_reported_address)
     }
 
     /// Finds the driver for a URL, and translates the URL for it. Fails if the URL has an unknown scheme or parameter.
@@ -251,14 +256,18 @@ impl Registry {
             return format!("{scheme} URLs need the cargo feature {feature:?}; enable it and build the program again");
         }
         let known = self.drivers.iter().flat_map(|driver| driver.schemes).copied();
-        let list = known.clone().collect::<Vec<_>>().join(", ");
+        // A variant such as `+cluster` would only lengthen the list.
+        let is_variant =
+            |name: &str| name.split_once('+').is_some_and(|(base, _)| known.clone().any(|own| own == base));
+        let list = known.clone().filter(|name| !is_variant(name)).collect::<Vec<_>>().join(", ");
+        let known = known.chain(self.missing.iter().flat_map(|(schemes, _)| *schemes).copied());
         // Otherwise, the text before the colon may be a host, a user or a token.
         let is_scheme =
             url.spelling.has_authority || url.path().is_empty() || hints::mistyped(scheme, known.clone()).is_some();
         let slashes = if url.spelling.has_authority { "//" } else { "" };
         let advice = hints::advice(&self.tables(), &format!("{scheme}:{slashes}{}", url.path()));
         let advice = advice.unwrap_or_else(|| match hints::nearest(scheme, known).filter(|_| is_scheme) {
-            Some(name) => format!("write {name}: if you mean that, or use one of {list}"),
+            Some(name) => format!("write {name}: if you mean that"),
             None => format!("use one of {list}"),
         });
         match url.path().split(['/', ',']).next().unwrap_or_default().parse() {
@@ -267,6 +276,11 @@ impl Registry {
             Err(_) => format!("the store URL does not begin with a known scheme; {advice}"),
         }
     }
+}
+
+/// The error of a driver already has the URL's hosts, and has lost its address if the URL is doubtful.
+fn with_reported_address(error: Error) -> Error {
+    error.located(&Location::Unknown)
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use super::switches::{Mark, Switches};
 use crate::flow::outage_log::OutageLog;
+use crate::types::location::Location;
 use crate::types::note::MOVE_KEYS;
 use crate::{Clock, Effect, Error, HolderInfo, LockBackend, LockInfo, LockKey, Moment, Result};
 use futures_util::future::join;
@@ -57,6 +58,7 @@ impl SeenSwitch {
 pub(super) struct Side {
     pub(super) backend: Arc<dyn LockBackend>,
     role: &'static str,
+    location: Location,
     pub(super) outage_log: Arc<OutageLog>,
 }
 
@@ -68,16 +70,20 @@ impl fmt::Debug for Side {
 
 impl Side {
     pub(super) fn old(backend: Arc<dyn LockBackend>) -> Self {
-        Self { backend, role: "old", outage_log: Arc::default() }
+        Self { backend, role: "old", location: Location::Unknown, outage_log: Arc::default() }
     }
 
     pub(super) fn new(backend: Arc<dyn LockBackend>) -> Self {
-        Self { backend, role: "new", outage_log: Arc::default() }
+        Self { backend, role: "new", location: Location::Unknown, outage_log: Arc::default() }
+    }
+
+    pub(super) fn at(self, location: Location) -> Self {
+        Self { location, ..self }
     }
 
     /// Names this store in an error.
     pub(super) fn blame(&self, error: Error) -> Error {
-        error.with_backend(self.backend.name()).in_store(self.role)
+        error.with_backend(self.backend.name()).in_store(self.role).located(&self.location)
     }
 
     pub(super) async fn call<T>(&self, call: impl Future<Output = Result<T>>) -> Result<T> {

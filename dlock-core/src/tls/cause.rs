@@ -4,7 +4,6 @@
 //! may be a server that is being restarted with a new certificate, and the client must keep trying.
 
 use super::schemes::TlsSchemes;
-use crate::types::tls_mismatch::TlsMismatch;
 use crate::{Error, ErrorKind, StoreUrl};
 
 /// Phrases in the errors of rustls and of servers, each with the message for it. The drivers pass many of these errors
@@ -66,9 +65,11 @@ const TLS_CAUSES: &[(&[&str], &str)] = &[
 ];
 
 fn mismatch(message: String, source: Option<String>) -> Error {
-    // `Error::chain` leaves out a source that repeats the message.
-    let source = TlsMismatch(source.unwrap_or_else(|| message.clone()));
-    Error::new(ErrorKind::Unavailable, message).with_source(source)
+    let error = Error::new(ErrorKind::Unavailable, message).of_tls_mismatch();
+    match source {
+        Some(source) => error.with_source(source),
+        None => error,
+    }
 }
 
 /// What a probe of the server has found.

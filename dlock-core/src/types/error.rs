@@ -1,5 +1,6 @@
 //! [`Error`]: what went wrong, and whether the operation may have changed the store.
 
+use super::location::Location;
 use crate::{Host, LockInfo, LockKey, LostCause};
 use std::borrow::Cow;
 use std::error::Error as StdError;
@@ -54,7 +55,8 @@ pub enum Effect {
 /// The error type of all operations.
 ///
 /// `Display` shows one sentence, such as `redis: could not renew "jobs/7": the server did not answer`. [`Error::chain`]
-/// adds the underlying errors.
+/// adds the underlying errors, each once. Some drivers' errors include the text of their own source, so a reporter that
+/// prints every [`source`](StdError::source), such as anyhow, shows that text twice.
 #[derive(Clone)]
 pub struct Error(Box<Inner>);
 
@@ -70,12 +72,16 @@ struct Inner {
     key: Option<LockKey>,
     /// The hosts in the store URL. Set only for errors that occur while connecting to the store or preparing it.
     hosts: Option<String>,
+    /// The server that failed. It is shown only after `located` has checked that it is no secret.
+    address: Option<String>,
+    is_located: bool,
     source: Option<Arc<dyn StdError + Send + Sync>>,
     info: Option<LockInfo>,
     lost: Option<LostCause>,
     is_not_set_up: bool,
     is_passing: bool,
     has_lasted: bool,
+    is_of_tls_mismatch: bool,
     /// Whether the request may have been sent, although it has no effect.
     is_of_read: bool,
 }
@@ -93,12 +99,15 @@ impl Error {
             operation: None,
             key: None,
             hosts: None,
+            address: None,
+            is_located: false,
             source: None,
             info: None,
             lost: None,
             is_not_set_up: false,
             is_passing: false,
             has_lasted: false,
+            is_of_tls_mismatch: false,
             is_of_read: false,
         }))
     }
@@ -234,6 +243,36 @@ impl Error {
         self
     }
 
+    /// Records the server that failed, as `host:port`. If the kind is [`Unavailable`](ErrorKind::Unavailable), the
+    /// client adds this address to the message, instead of the hosts in the URL.
+    ///
+    /// Don't write the address into the message yourself, because the host of a mistyped URL can be part of a password.
+    #[must_use]
+    pub fn with_address(mut self, address: impl Into<String>) -> Self {
+        self.0.address = Some(address.into());
+        self
+    }
+
+    /// Inserts the address of an outage between the message's cause and its advice. Only the first call has an effect.
+    pub(crate) fn located(mut self, location: &Location) -> Self {
+        if !self.is_retryable() || std::mem::replace(&mut self.0.is_located, true) {
+            return self;
+        }
+        let causes = std::iter::successors(Some(&self), |&error| error.source()?.downcast_ref());
+        let reported = causes.filter_map(|error| error.0.address.clone()).last();
+        let (label, address) = match (location, &reported) {
+            (Location::Doubtful, _) | (Location::Unknown, None) => return self,
+            (_, Some(address)) => ("", address.as_str()),
+            (Location::Hosts(hosts), None) => ("store: ", &**hosts),
+        };
+        let Inner { message, hosts, .. } = &mut *self.0;
+        if !contains_word(message, address) && hosts.as_deref() != Some(address) {
+            let end_of_cause = message.find("; ").unwrap_or(message.len());
+            message.to_mut().insert_str(end_of_cause, &format!(" ({label}{address})"));
+        }
+        self
+    }
+
     /// Adds the lock's state as last reported by the store.
     #[must_use]
     pub fn with_lock_info(mut self, info: LockInfo) -> Self {
@@ -268,6 +307,15 @@ impl Error {
         self.0.has_lasted
     }
 
+    pub(crate) fn of_tls_mismatch(mut self) -> Self {
+        self.0.is_of_tls_mismatch = true;
+        self
+    }
+
+    pub(super) fn is_of_tls_mismatch(&self) -> bool {
+        self.0.is_of_tls_mismatch
+    }
+
     /// The backend's name. During a move, this is the backend of the store that has failed.
     pub fn backend(&self) -> Option<&'static str> {
         self.0.backend
@@ -293,9 +341,9 @@ impl Error {
         let mut chain = self.to_string();
         let mut source = self.source();
         while let Some(error) = source {
-            // Some errors already end with the text of their source.
+            // Some errors already include the text of their source.
             let text = error.to_string();
-            if !chain.ends_with(&text) {
+            if !chain.ends_with(&text) && !contains_word(&chain, &text) {
                 chain = format!("{chain}: {text}");
             }
             source = error.source();

@@ -10,6 +10,7 @@ pub(crate) mod job_run;
 pub(crate) mod key;
 pub(crate) mod label;
 pub(crate) mod ledger;
+pub(crate) mod location;
 pub(crate) mod lost_cause;
 pub(crate) mod mode;
 pub(crate) mod mutex;

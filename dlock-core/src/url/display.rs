@@ -4,6 +4,7 @@
 use super::CLIENT_PARAMETERS;
 use super::clean::is_name;
 use super::table::{PathKind, Property, Value};
+use crate::types::location::Location;
 use crate::user_input::files::is_file_name;
 use crate::{Error, ErrorKind, StoreUrl};
 use std::fmt;
@@ -102,6 +103,21 @@ impl StoreUrl {
         };
         let plain = Error::new(error.kind(), format!("{happened}; {}", doubt.advice())).with_effect(error.effect());
         if error.is_passing() { plain.passing() } else { plain }
+    }
+
+    /// Where the store is. In the URL of a cloud service, the host is a table or a bucket, so an endpoint says more.
+    pub(crate) fn location(&self) -> Location {
+        let stores = self.stores.as_deref().map_or(std::slice::from_ref(self), |stores| stores.as_slice());
+        let mut hosts = Vec::new();
+        for store in stores {
+            let endpoint = store.param("endpoint").filter(|value| store.may_show_value("endpoint", value, false));
+            let endpoint = endpoint.and_then(|value| value.parse::<Self>().ok());
+            if store.spelling.doubt.is_some() {
+                return Location::Doubtful;
+            }
+            hosts.extend(endpoint.as_ref().unwrap_or(store).hosts.iter().map(ToString::to_string));
+        }
+        if hosts.is_empty() { Location::Unknown } else { Location::Hosts(hosts.join(",").into()) }
     }
 
     /// Whether a message may show the name of the parameter at this position. A name without a value may be a token. A

@@ -43,7 +43,13 @@ pub(crate) const CLIENT_PARAMETERS: &[&str] = &[
 /// [`StoreMove`](crate::StoreMove).
 ///
 /// Percent-encode special characters. For example, write `#` as `%23`, `@` in a password as `%40`, and `+` in a
-/// parameter as `%2B`. White space and quotes around the URL are ignored.
+/// parameter as `%2B`.
+///
+/// White space, line ends, quotes and `jdbc:` around the URL are ignored. So is a leading variable name, as in
+/// `DATABASE_URL=`, if it contains `UR` like `…_URL` and `…_URI`.
+///
+/// A URL may have up to 64 KiB and 100 parameters. A file that it names may have up to 4 MiB, in UTF-8 or UTF-16, with
+/// any line ends. If that file is a pipe, the client waits up to `op_timeout` for its writer, and reads it only once.
 ///
 /// `Debug` and `Display` show only the parts that are known to be harmless. They hide the password, a user without a
 /// password, and the values of unknown parameters. Only a URL from [`Registry::parse`](crate::Registry::parse) knows
