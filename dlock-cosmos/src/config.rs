@@ -17,6 +17,7 @@ pub(crate) struct Settings {
 }
 
 pub(crate) static TABLE: StoreTable = StoreTable::new("cosmos", &["cosmos"], PathKind::Folder)
+    .credential_provider(|| true)
     .examples(&[("Cosmos DB", "cosmos://account/database/container")])
     .properties(&[Property::BillsRequests, Property::PasswordIsKey])
     .parameters(&[

@@ -20,6 +20,7 @@ pub(crate) struct Settings {
 }
 
 pub(crate) static TABLE: StoreTable = StoreTable::new("dynamodb", &["dynamodb"], PathKind::Existing)
+    .credential_provider(|| true)
     .examples(&[("DynamoDB", "dynamodb://table")])
     .scheme_aliases(&[("dynamo", "dynamodb")])
     .properties(&[Property::BillsRequests, Property::PasswordIsKey])

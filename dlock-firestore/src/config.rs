@@ -23,6 +23,7 @@ pub(crate) struct Settings {
 }
 
 pub(crate) static TABLE: StoreTable = StoreTable::new("firestore", &["firestore"], PathKind::Folder)
+    .credential_provider(|| true)
     .examples(&[("Firestore", "firestore://project/collection")])
     .properties(&[Property::BillsRequests])
     .parameters(&[

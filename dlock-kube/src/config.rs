@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 pub(crate) static TABLE: StoreTable = StoreTable::new("kube", &["kube"], PathKind::Existing)
+    .credential_provider(|| true)
     .examples(&[("Kubernetes", "kube://namespace")])
     .scheme_aliases(&[("k8s", "kube"), ("kubernetes", "kube")])
     .parameters(&[

@@ -40,6 +40,7 @@ pub(crate) struct Settings {
 }
 
 pub(crate) static TABLE: StoreTable = StoreTable::new("object", &["s3", "gs", "az"], PathKind::Folder)
+    .credential_provider(|| true)
     .examples(&[
         #[cfg(feature = "s3")]
         ("S3", "s3://bucket"),
