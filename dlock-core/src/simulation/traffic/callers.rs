@@ -24,6 +24,8 @@ pub(super) struct Callers {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Keys {
     New,
+    /// Each call has a free key of its own, which another client used last.
+    Used,
     /// The callers take turns on this many keys.
     Few(usize),
     Permits(u32),
@@ -138,6 +140,7 @@ impl Running {
         let Callers { name, keys, ttl, at_least, .. } = &self.callers;
         let mut lock = match *keys {
             Keys::New => self.locks.lock(format!("{name}/{number}")),
+            Keys::Used => self.locks.lock(format!("used/{name}/{number}")),
             Keys::Few(count) => self.locks.lock(format!("{name}/{}", number % count)),
             Keys::Permits(limit) => self.locks.lock(name).permits(limit),
             Keys::Shared => self.locks.lock(name).shared(),

@@ -1,11 +1,11 @@
 //! Ordinary programs, each of which a rule of the limiter or of the record's writer could harm.
 
 use super::callers::{Callers, Keys, Pace, Patience, harmed};
-use super::remote::{Route, Site};
+use super::remote::{Paused, Route, Site};
 use super::{SECOND, millis, simulate};
 use crate::{ErrorKind, LockBackend, Locks, locked};
 use futures_util::future::join_all;
-use futures_util::{FutureExt, TryStreamExt};
+use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use std::time::Duration;
 use tokio::task::JoinSet;
 
@@ -32,6 +32,54 @@ fn assert_unharmed(route: &Route, healthy: &[Callers], neighbours: &[Callers]) {
             assert_eq!(harmed(calls), 0, "of {} calls: {callers:?} among {groups:?}", calls.len());
         }
         assert_no_lock_is_left(&site, &locks).await;
+    });
+}
+
+#[test]
+fn one_pause_fails_no_later_call_that_takes_three_requests() {
+    for paused in [Paused::Store, Paused::Clients] {
+        simulate(0, |site| async move {
+            let locks = site.client(&Route::of(millis(90)));
+            // A new key shows the client how quick a single request is.
+            locks.lock("new").run(async |_| ()).await.unwrap();
+            let pause = 2 * SECOND..millis(3_500);
+            site.pause(paused, pause.clone());
+            let mut calls = Callers { keys: Keys::Used, ..handlers(30, SECOND) }.run(&site, &locks, 20 * SECOND).await;
+            calls.retain(|call| call.wait.start >= pause.end + millis(500));
+            assert!(calls.len() >= 480 && calls.iter().all(|call| call.wait.end - call.wait.start >= millis(270)));
+            assert_eq!(harmed(&calls), 0, "{paused:?}");
+            assert_no_lock_is_left(&site, &locks).await;
+        });
+    }
+}
+
+#[test]
+fn large_batch_fails_no_call_of_another_client() {
+    simulate(0, |site| async move {
+        let route = Route { service_time: SECOND / 330, ..Route::of(millis(10)) };
+        let [worker, service] = [(); 2].map(|()| site.client(&route));
+        let batch = Callers::new("batch", Pace::Loop { tasks: 600 }, Patience::Waits(60 * SECOND));
+        let (batch, calls) = tokio::join!(
+            batch.run(&site, &worker, 20 * SECOND),
+            handlers(10, millis(900)).run(&site, &service, 20 * SECOND)
+        );
+        assert_eq!([harmed(&batch), harmed(&calls)], [0, 0]);
+    });
+}
+
+#[test]
+fn tries_in_a_slowly_polled_stream_do_not_time_out() {
+    simulate(0, |site| async move {
+        let locks = site.client(&Route::of(millis(1)));
+        let limit = site.clock.now() + 2 * SECOND;
+        let tries = (0..8).map(|key| site.clock.timeout_at(limit, locks.lock(format!("k{key}")).try_acquire()));
+        let mut results = stream::iter(tries.collect::<Vec<_>>()).buffer_unordered(8);
+        while let Some(result) = results.next().await {
+            let guard = result.expect("the store is idle").unwrap().expect("nobody else holds the lock");
+            site.clock.sleep(SECOND).await;
+            guard.release().await.unwrap();
+        }
+        assert_eq!(locked(&site.traffic).sent.len(), 16, "each lock needs one request and one release");
     });
 }
 

@@ -5,12 +5,13 @@
 //! With `--nocapture`, the test shows each workload that the limiter has harmed.
 
 use super::callers::{Callers, Ended, Keys, Pace, Patience};
-use super::remote::Route;
+use super::remote::{Paused, Route};
 use super::{SECOND, millis, simulate};
 use crate::LocksBuilder;
 use crate::simulation::chance::{below, one_in, pick, up_to, with_seed};
 use crate::simulation::variable;
 use futures_util::future::join_all;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 /// For this long, the callers begin calls.
@@ -27,6 +28,8 @@ struct Workload {
     /// The longest round trip, apart from the rare slow answers.
     answer_time: Duration,
     clients: Vec<Service>,
+    paused: Paused,
+    pause: Range<Duration>,
 }
 
 #[derive(Clone, Debug)]
@@ -60,17 +63,21 @@ impl Workload {
         route.slow_answer = answer_time * pick(&[0, 1, 5]);
         let count = pick(&[1, 1, 1, 1, 2, 2, 3, 4, 5]);
         let clients: Vec<_> = (0..count).map(|client| Service::draw(client, answer_time)).collect();
-        // The store is idle for four fifths of the time, also in the second of a burst. A call needs two requests.
+        // The store is idle for four fifths of the time, also in the second of a burst.
         let groups = clients.iter().flat_map(|client| client.healthy.iter().chain(&client.neighbours));
-        let requests = groups.map(|callers| 2 * highest_rate(callers)).sum::<u32>();
+        let requests = groups.map(|callers| requests_per_hold(callers) * highest_rate(callers)).sum::<u32>();
         route.service_time = (SECOND / 5 / requests.max(1)).min(route.round_trip / 4) * pick(&[0, 1]);
-        Self { route, answer_time, clients }
+        let pause = if one_in(3) { up_to(2_000) } else { Duration::ZERO };
+        let pause_at = up_to(6_000);
+        let paused = pick(&[Paused::Store, Paused::Clients]);
+        Self { route, answer_time, clients, paused, pause: pause_at..pause_at + pause }
     }
 
     /// Returns the calls of each healthy group.
     fn run(&self, seed: u64, in_flight: Option<usize>) -> Vec<Vec<Ended>> {
-        let Self { route, clients, .. } = self.clone();
+        let Self { route, clients, paused, pause, .. } = self.clone();
         simulate(seed, |site| async move {
+            site.pause(paused, pause);
             let mut healthy = Vec::new();
             for client in clients {
                 let mut builder = site.builder(&route).op_timeout(client.op_timeout);
@@ -96,15 +103,18 @@ impl Workload {
         let mut events = vec![Duration::ZERO];
         events.extend(change.map(|(at, _)| at));
         events.extend(groups.filter_map(|group| if let Pace::Burst { at, .. } = group.pace { Some(at) } else { None }));
+        let interruptions = || [outage, &self.pause].into_iter().filter(|time| !time.is_empty());
         let counts = |call: &&Ended| {
-            let meets_outage = call.wait.end > outage.start && call.wait.start < outage.end + adapting;
+            let is_interrupted =
+                interruptions().any(|time| call.wait.end > time.start && call.wait.start < time.end + adapting);
             let follows_event = events.iter().any(|at| (*at..*at + adapting).contains(&call.wait.end));
-            !follows_event && (outage.is_empty() || !meets_outage)
+            !follows_event && !is_interrupted
         };
         // `outages.md` promises a lock only while each reply takes less than a third of its TTL.
         let is_too_short = callers.ttl < (self.answer_time + self.route.slow_answer) * 3;
         let is_excused = |lost_at: &Duration| {
-            outage.end - outage.start >= callers.ttl / 2 && (outage.start..outage.end + callers.ttl).contains(lost_at)
+            let recent = interruptions().filter(|time| (time.start..time.end + callers.ttl).contains(lost_at));
+            recent.map(|time| time.end - time.start).sum::<Duration>() >= callers.ttl / 2
         };
         [
             calls.iter().filter(counts).count(),
@@ -112,6 +122,10 @@ impl Workload {
             calls.iter().filter_map(|call| call.lost_at).filter(|at| !is_too_short && !is_excused(at)).count(),
         ]
     }
+}
+
+fn requests_per_hold(callers: &Callers) -> u32 {
+    if callers.keys == Keys::Used { 4 } else { 2 }
 }
 
 fn highest_rate(callers: &Callers) -> u32 {
@@ -147,9 +161,10 @@ fn patience(limit: Duration) -> Patience {
 }
 
 fn healthy_callers(name: &str, answer_time: Duration) -> Callers {
+    let keys = pick(&[Keys::New, Keys::New, Keys::Used]);
     let limit = at_least(answer_time * 3, &[100, 300, 1_000, 1_000, 3_000, 10_000]);
     let rate = Pace::PerSecond(pick(&[2, 5, 10, 20, 20, 50, 100, 300]));
-    let steady = Callers { hold: millis(pick(&[0, 5, 50, 500])), ..Callers::new(name, rate, patience(limit)) };
+    let steady = Callers { keys, hold: millis(pick(&[0, 5, 50, 500])), ..Callers::new(name, rate, patience(limit)) };
     let on_one_key = Callers { pace: Pace::PerSecond(pick(&[2, 10, 30])), hold: millis(50), ..steady.clone() };
     match below(9) {
         0 => Callers { pace: Pace::Burst { at: up_to(10_000), calls: pick(&[20, 100, 300]) }, ..steady },

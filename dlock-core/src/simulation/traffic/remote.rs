@@ -1,5 +1,6 @@
 //! [`Site`]: a record store behind a network. It never answers for the keys under `silent/`, and throttles each write
-//! to those under `throttled/`.
+//! to those under `throttled/`. The keys under `used/` behave as if another client had used them last, so a call needs
+//! three requests: a write that conflicts, a read, and another write.
 
 use super::SECOND;
 use crate::memory::Memory;
@@ -9,7 +10,7 @@ use crate::{Capabilities, Clock, Effect, Error, ErrorKind, HolderId, LockKey, Lo
 use crate::{Result, locked};
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -41,6 +42,15 @@ impl Route {
     }
 }
 
+/// What stands still during a pause.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Paused {
+    /// The store serves its requests afterwards.
+    Store,
+    /// No task runs, and no timer fires.
+    Clients,
+}
+
 /// Clones refer to the same store.
 #[derive(Clone, Debug)]
 pub(super) struct Site {
@@ -59,6 +69,8 @@ pub(super) struct Traffic {
     busy_until: Duration,
     next_write: Duration,
     next_write_of_key: BTreeMap<LockKey, Duration>,
+    /// The keys under `used/` whose first write has conflicted.
+    conflicted: BTreeSet<LockKey>,
 }
 
 impl Site {
@@ -73,6 +85,22 @@ impl Site {
 
     pub(super) fn client(&self, route: &Route) -> Locks {
         self.builder(route).build().unwrap()
+    }
+
+    /// Schedules a pause. Its times count from the start of the run.
+    pub(super) fn pause(&self, paused: Paused, time: Range<Duration>) {
+        let site = self.clone();
+        tokio::spawn(async move {
+            site.clock.sleep_until(site.start + time.start).await;
+            let length = time.end - time.start;
+            match paused {
+                Paused::Store => {
+                    let mut traffic = locked(&site.traffic);
+                    traffic.busy_until = traffic.busy_until.max(time.start) + length;
+                }
+                Paused::Clients => site.clock.advance(length),
+            }
+        });
     }
 
     pub(super) fn elapsed(&self) -> Duration {
@@ -172,6 +200,10 @@ impl RecordStore for Remote {
 
     async fn swap(&self, change: &Change<u64>) -> Result<SwapOutcome<u64>> {
         let write = async {
+            let is_used = change.key.as_str().starts_with("used/");
+            if is_used && locked(&self.site.traffic).conflicted.insert(change.key.clone()) {
+                return Ok(SwapOutcome::Conflict(None));
+            }
             if !self.takes_write(&change.key) {
                 return Ok(SwapOutcome::Throttled(Error::new(ErrorKind::Unavailable, "the store throttles")));
             }
