@@ -75,8 +75,11 @@ fn main() -> io::Result<()> {
             let copy = out.join(format!("{name}.md"));
             fs::write(&copy, with_ignored_programs(&page))?;
             structs.push(format!(
-                "#[doc = include_str!({copy:?})]\n#[allow(non_camel_case_types, clippy::upper_case_acronyms)]\nstruct \
-                 {name};\n"
+                "\
+#[doc = include_str!({copy:?})]
+#[allow(non_camel_case_types, clippy::upper_case_acronyms)]
+struct {name};
+"
             ));
         }
     }

@@ -49,8 +49,11 @@ impl Reader {
         let path = var_os("PATH").expect("PATH is set");
         let path = join_paths([home.join("bin")].into_iter().chain(split_paths(&path))).expect("a valid PATH");
         let script = format!(
-            "state=~/terminal\n[ ! -e $state ] || . $state\n{code}\n{{ export -p; printf 'cd %q\\n' \"$PWD\"; }} > \
-             $state"
+            "\
+state=~/terminal
+[ ! -e $state ] || . $state
+{code}
+{{ export -p; printf 'cd %q\\n' \"$PWD\"; }} > $state"
         );
         let mut shell = Command::new("bash");
         shell.args(["-e", "-c", &script]).current_dir(home.join("dlock"));

@@ -104,8 +104,20 @@ impl User<'_> {
             .iter()
             .map(|(name, version)| format!("{name} = {{ version = \"={version}\", default-features = false }}"));
         let manifest = format!(
-            "[package]\nname = \"user\"\nedition = \"2024\"\n\n[workspace]\n\n[profile.dev]\ndebug = \
-             false\nincremental = false\n\n[dependencies]\n{} = {{ path = {:?}, features = {:?} }}\n{}\n",
+            r#"[package]
+name = "user"
+edition = "2024"
+
+[workspace]
+
+[profile.dev]
+debug = false
+incremental = false
+
+[dependencies]
+{} = {{ path = {:?}, features = {:?} }}
+{}
+"#,
             self.package.name,
             self.package.folder(),
             self.features(),

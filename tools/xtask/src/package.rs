@@ -128,13 +128,26 @@ pub(crate) fn package(full: bool) -> TaskResult {
     }
     // Use the local packages instead of those from the registry.
     let workspace = format!(
-        "[workspace]\nresolver = \"3\"\nmembers = \
-         [\"program\"{members}]\n\n[patch.crates-io]\n{patches}\n[profile.dev]\ndebug = false\n"
+        r#"[workspace]
+resolver = "3"
+members = ["program"{members}]
+
+[patch.crates-io]
+{patches}
+[profile.dev]
+debug = false
+"#
     );
     let dlocks = packages.iter().find(|package| package.name == "dlocks").ok_or("dlocks is not published")?;
     let program = format!(
-        "[package]\nname = \"program\"\nedition = \"2024\"\n\n[dependencies]\ndlocks = {{ version = \"={}\", features \
-         = [\"redis\"] }}\ntokio = {{ version = \"1\", features = [\"macros\", \"rt\", \"sync\"] }}\n",
+        r#"[package]
+name = "program"
+edition = "2024"
+
+[dependencies]
+dlocks = {{ version = "={}", features = ["redis"] }}
+tokio = {{ version = "1", features = ["macros", "rt", "sync"] }}
+"#,
         dlocks.version
     );
     let lock_file = root().join("Cargo.lock");

@@ -40,9 +40,20 @@ impl Service {
     fn resolve(name: &str, features: &[&str], dependencies: &str, program: &str) -> TaskResult<Self> {
         let folder = root().join("target/services").join(name);
         let manifest = format!(
-            "[package]\nname = \"service\"\nedition = \"2024\"\n\n[workspace]\n\n[profile.dev]\ndebug = \
-             false\nincremental = false\n\n[dependencies]\ndlocks = {{ path = {:?}, features = {features:?} \
-             }}\n{dependencies}\n",
+            r#"[package]
+name = "service"
+edition = "2024"
+
+[workspace]
+
+[profile.dev]
+debug = false
+incremental = false
+
+[dependencies]
+dlocks = {{ path = {:?}, features = {features:?} }}
+{dependencies}
+"#,
             root()
         );
         std::fs::create_dir_all(folder.join("src")).map_err(at(&folder))?;

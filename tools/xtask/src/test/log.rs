@@ -143,8 +143,20 @@ mod tests {
     #[test]
     fn failures_are_separated_from_tests_that_lack_a_program() {
         let log = Log::parse(&format!(
-            "failures:\n\n---- on_etcd stdout ----\n{MISSING}etcd; install it\n\n---- tokens::grow ----\n3 follows \
-             4\n\nfailures:\n    on_etcd\n\ntest result: FAILED. 12 passed; 2 failed; 3 ignored; 0 measured\n{}",
+            "\
+failures:
+
+---- on_etcd stdout ----
+{MISSING}etcd; install it
+
+---- tokens::grow ----
+3 follows 4
+
+failures:
+    on_etcd
+
+test result: FAILED. 12 passed; 2 failed; 3 ignored; 0 measured
+{}",
             panic("main", "no port")
         ));
         assert_eq!((log.passed, log.ignored), (12, 3));
@@ -183,8 +195,11 @@ mod tests {
     #[test]
     fn ignored_tests_are_counted_by_their_cause() {
         let log = Log::parse(
-            "test a ... ignored, full: takes a minute\ntest result: ok. 1 passed; 0 failed; 10 ignored\nignored \
-             cases: 4 not applicable, 3 not run at this level, 2 not checked\n",
+            "\
+test a ... ignored, full: takes a minute
+test result: ok. 1 passed; 0 failed; 10 ignored
+ignored cases: 4 not applicable, 3 not run at this level, 2 not checked
+",
         );
         assert_eq!((log.ignored, log.other_level, log.not_checked), (10, 4, 2));
     }
