@@ -46,6 +46,8 @@ jobs:
             arguments: xtask compat fe7b3852
           - name: release 8da21bd8
             arguments: xtask compat 8da21bd8
+          - name: release 8a0b2076
+            arguments: xtask compat 8a0b2076
           - name: minimum Rust versions
             arguments: xtask minimum-rust
           - name: oldest dependencies
