@@ -33,7 +33,7 @@ impl Weight {
     }
 }
 
-fn table() -> impl Iterator<Item = (&'static str, Weight)> {
+pub(super) fn table() -> impl Iterator<Item = (&'static str, Weight)> {
     let rows = include_str!("weights.txt").lines().filter(|line| !line.starts_with('#'));
     rows.map(|row| parse(row).unwrap_or_else(|| panic!("weights.txt needs a name and two numbers in {row:?}")))
 }

@@ -206,6 +206,22 @@ mod tests {
     use crate::shell::cargo;
 
     #[test]
+    fn each_row_of_the_weights_names_a_program() {
+        let metadata = metadata(&["--no-deps"]).unwrap();
+        let mut programs = vec!["doctests".to_owned(), "dlock-python/check".to_owned()];
+        for package in items(&metadata["packages"]) {
+            programs.extend(items(&package["targets"]).map(|target| program_name(package, target)));
+        }
+        for (row, _) in crate::test::weight::table() {
+            // A row may also name a whole package, one part of a program, or its run on another server version.
+            let is_named = |program: &String| {
+                program.starts_with(row) || row.strip_prefix(program).is_some_and(|rest| rest.starts_with(['/', '@']))
+            };
+            assert!(programs.iter().any(is_named), "weights.txt has a row for {row}, but there is no such program");
+        }
+    }
+
+    #[test]
     fn only_what_contains_the_etcd_client_needs_protoc() {
         let packages: Vec<_> = items(&metadata(&["--no-deps"]).unwrap()["packages"]).cloned().collect();
         let of = |named: &[&str]| Workspace {
