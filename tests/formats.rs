@@ -111,7 +111,7 @@ pinned! {
         r#"LISTEN "dlock_grants""#,
         r#"LISTEN "dlock_…""#,
         r#""origin":"…""#,
-        // `dlock-sql/tests/waking.rs` pins what a waiter without an origin gets on `dlock_grants`.
+        // `dlock-sql/tests/waiting.rs` pins what a waiter without an origin gets on `dlock_grants`.
         r#"[["dlock_…","…"]]"#,
     ];
     mariadb: RECORD, &[
