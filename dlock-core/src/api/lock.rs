@@ -268,6 +268,10 @@ impl Lock {
     /// The call never waits for a holder, even with [`wait_at_most`](Lock::wait_at_most). To wait for a limited time,
     /// as with Redisson's `tryLock(waitTime)`, call [`acquire`](Lock::acquire) and handle `TimedOut`.
     ///
+    /// If the lock is busy while this client is still releasing it, as just after a guard was dropped, the call waits
+    /// for that release and asks once more, all within one `op_timeout`. If the release fails or hangs, the result is
+    /// `None`. The same applies after a cancelled call for this key.
+    ///
     /// **This does not make work happen once.** A replica that calls just after the release gets the lock too. For
     /// scheduled work, use a [job](crate::Locks::job).
     ///

@@ -30,6 +30,8 @@ pub(crate) struct LockOptions {
     pub(crate) is_for_adopter: bool,
     /// See [`Terms::is_bulk`].
     pub(crate) is_bulk: bool,
+    /// Whether a wait follows if `try_acquire` finds the lock busy, so that a second request would be wasted.
+    pub(crate) waits_if_busy: bool,
     /// See [`Terms::first_answer_by`].
     pub(crate) first_answer_by: Moment,
 }
@@ -80,6 +82,7 @@ impl LockOptions {
             is_open_ended: false,
             is_for_adopter: false,
             is_bulk: false,
+            waits_if_busy: false,
             first_answer_by: Moment::MIN,
         }
     }

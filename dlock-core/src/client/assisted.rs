@@ -5,11 +5,12 @@
 //! request would cost a tenth of the rate, and would make a caller on another runtime depend on the client's.
 
 use super::call::{Calls, log_unreceived};
+use super::cleanups::Cleanup;
 use crate::time::timers::Timer;
 use crate::{BoxFuture, Clock, Result, locked};
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -20,8 +21,14 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 const GRACE: Duration = Duration::from_millis(10);
 
 pub(super) struct Assisted<T> {
-    stage: Arc<Mutex<CallStage<T>>>,
+    state: Arc<CallState<T>>,
     signal: Arc<Signal<T>>,
+}
+
+struct CallState<T> {
+    stage: Mutex<CallStage<T>>,
+    /// The last field, so that it outlasts an unreceived result, which starts a release when it is dropped.
+    cleanup: OnceLock<Cleanup>,
 }
 
 enum CallStage<T> {
@@ -36,7 +43,7 @@ enum CallStage<T> {
 /// The waker of the request, which wakes both tasks.
 struct Signal<T> {
     /// Weak, because the request owns clones of its waker.
-    stage: Weak<Mutex<CallStage<T>>>,
+    state: Weak<CallState<T>>,
     tasks: Mutex<Pollers>,
     clock: Clock,
     runtime: Handle,
@@ -58,15 +65,16 @@ enum Assistant {
 
 impl<T: Send + 'static> Assisted<T> {
     pub(super) fn new(request: BoxFuture<Result<T>>, calls: &Calls) -> Self {
-        let stage = Arc::new(Mutex::new(CallStage::Running(request, calls.tracker.token())));
+        let stage = Mutex::new(CallStage::Running(request, calls.tracker.token()));
+        let state = Arc::new(CallState { stage, cleanup: OnceLock::new() });
         let signal = Arc::new(Signal {
-            stage: Arc::downgrade(&stage),
+            state: Arc::downgrade(&state),
             tasks: Mutex::new(Pollers { caller: Waker::noop().clone(), assistant: Assistant::Unneeded }),
             clock: calls.clock.clone(),
             runtime: calls.runtime.handle().clone(),
             tracker: calls.tracker.clone(),
         });
-        Self { stage, signal }
+        Self { state, signal }
     }
 
     /// Polls the request for its caller.
@@ -78,21 +86,24 @@ impl<T: Send + 'static> Assisted<T> {
         }
         drop(tasks);
         std::task::ready!(self.advance(context));
-        let CallStage::Done(result) = std::mem::replace(&mut *locked(&self.stage), CallStage::Received) else {
+        let CallStage::Done(result) = std::mem::replace(&mut *locked(&self.state.stage), CallStage::Received) else {
             unreachable!("only the caller receives the result")
         };
         Poll::Ready(result.unwrap_or_else(|panic| resume_unwind(panic)))
     }
 
     /// The caller has gone, so the client's runtime finishes the request, and drops its result.
-    pub(super) fn leave(self) {
+    pub(super) fn leave(self, cleanup: Option<Cleanup>) {
+        if let Some(cleanup) = cleanup {
+            self.state.cleanup.get_or_init(|| cleanup);
+        }
         locked(&self.signal.tasks).caller = Waker::noop().clone();
         self.start_assistant();
     }
 
     /// Polls the request without a mutex, because a waker that it calls may need a lock that the other task has.
     fn advance(&self, context: &Context<'_>) -> Poll<()> {
-        let mut stage = locked(&self.stage);
+        let mut stage = locked(&self.state.stage);
         let (mut request, in_flight) = match std::mem::replace(&mut *stage, CallStage::Polled) {
             CallStage::Running(request, in_flight) => (request, in_flight),
             CallStage::Polled => {
@@ -110,14 +121,14 @@ impl<T: Send + 'static> Assisted<T> {
         let poll = || request.as_mut().poll(&mut Context::from_waker(&waker));
         let result = match catch_unwind(AssertUnwindSafe(poll)) {
             Ok(Poll::Pending) => {
-                *locked(&self.stage) = CallStage::Running(request, in_flight);
+                *locked(&self.state.stage) = CallStage::Running(request, in_flight);
                 return Poll::Pending;
             }
             Ok(Poll::Ready(result)) => Ok(result),
             Err(panic) => Err(panic),
         };
         drop(request);
-        *locked(&self.stage) = CallStage::Done(result);
+        *locked(&self.state.stage) = CallStage::Done(result);
         Poll::Ready(())
     }
 
@@ -146,8 +157,10 @@ impl<T: Send + 'static> Assisted<T> {
         .await;
         let caller = locked(&self.signal.tasks).caller.clone();
         caller.wake();
-        if let Some(Ok(CallStage::Done(Ok(Err(error))))) = Arc::into_inner(self.stage).map(Mutex::into_inner) {
-            log_unreceived(&error);
+        if let Some(mut state) = Arc::into_inner(self.state)
+            && let Ok(CallStage::Done(Ok(Err(error)))) = state.stage.get_mut()
+        {
+            log_unreceived(error);
         }
     }
 }
@@ -179,9 +192,9 @@ struct LateCaller<T>(Weak<Signal<T>>);
 impl<T: Send + 'static> Wake for LateCaller<T> {
     fn wake(self: Arc<Self>) {
         if let Some(signal) = self.0.upgrade()
-            && let Some(stage) = signal.stage.upgrade()
+            && let Some(state) = signal.state.upgrade()
         {
-            Assisted { stage, signal }.start_assistant();
+            Assisted { state, signal }.start_assistant();
         }
     }
 }

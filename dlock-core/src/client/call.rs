@@ -1,8 +1,9 @@
 //! [`Call`]: a call to the store that is completed even if its caller drops it.
 
 use super::assisted::Assisted;
+use super::cleanups::Cleanups;
 use super::runtime::{ClientRuntime, runtime_is_stalled, stall_clock};
-use crate::{BoxFuture, Cancel, Clock, Effect, Error, Result};
+use crate::{BoxFuture, Cancel, Clock, Effect, Error, LockKey, Result};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -20,7 +21,14 @@ pub(crate) struct Calls {
 
 impl Calls {
     pub(crate) fn call<T: Send + 'static>(&self, future: impl Future<Output = Result<T>> + Send + 'static) -> Call<T> {
-        Call { calls: self.clone(), future: Some(Box::pin(future)), running: None, stalled: None, cancel: None }
+        Call {
+            calls: self.clone(),
+            future: Some(Box::pin(future)),
+            running: None,
+            stalled: None,
+            cancel: None,
+            lock: None,
+        }
     }
 
     /// Does nothing if the runtime has shut down.
@@ -70,6 +78,8 @@ pub(crate) struct Call<T: Send + 'static> {
     stalled: Option<BoxFuture<()>>,
     /// Fires if the caller leaves before the end of the call.
     cancel: Option<Cancel>,
+    /// See [`Call::holding`].
+    lock: Option<(Cleanups, LockKey)>,
 }
 
 impl<T: Send + 'static> Call<T> {
@@ -90,11 +100,17 @@ impl<T: Send + 'static> Call<T> {
         self
     }
 
+    /// Declares that the result may hold the lock `key`. If the caller leaves, the rest of the call is a cleanup.
+    pub(crate) fn holding(mut self, cleanups: &Cleanups, key: &LockKey) -> Self {
+        self.lock = Some((cleanups.clone(), key.clone()));
+        self
+    }
+
     fn finish_in_background(&mut self) {
         if let Some(running) = self.running.take() {
             self.cancel.iter().for_each(Cancel::fire);
             // If the runtime has shut down, the call's entry in the store expires after its TTL.
-            running.leave();
+            running.leave(self.lock.take().map(|(cleanups, key)| cleanups.begin(&key)));
             self.calls.runtime.share_newest_task();
         }
     }

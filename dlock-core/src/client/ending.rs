@@ -1,5 +1,6 @@
 //! [`Ending`]: releases or parks a lease whose hold is over, and decides what the holder is told (rules K4 and P3).
 
+use super::cleanups::Cleanup;
 use super::store::{Granted, Store};
 use crate::backend::Parked;
 use crate::flow::limiter::Class;
@@ -17,6 +18,8 @@ pub(crate) struct Ending {
     deadline: Moment,
     /// Without this, the lease is released.
     parking: Option<Box<Parking>>,
+    /// `None` if the lease is parked, because the lock then stays busy.
+    _cleanup: Option<Cleanup>,
     /// `close` waits for the ending.
     _in_flight: TaskTrackerToken,
 }
@@ -58,6 +61,7 @@ impl Parking {
 impl Ending {
     pub(super) fn new(store: &Store, key: LockKey, granted: Granted, parking: Option<Parking>) -> Self {
         Self {
+            _cleanup: parking.is_none().then(|| store.cleanups.begin(&key)),
             key,
             deadline: granted.lease.deadline().at(),
             granted,

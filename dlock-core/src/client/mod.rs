@@ -18,6 +18,7 @@
 //! |---|---|
 //! | `claim` | owns a task's hold, and gives it back to its queue |
 //! | `ending` | releases or parks a lease whose hold is over |
+//! | `cleanups` | lists the unfinished releases and withdrawals, which `try_acquire` waits for |
 //! | `parking` | takes over, prolongs and frees parked locks |
 //! | `call`, `assisted`, `runtime` | where requests run |
 //! | `watchdog` | drops an attempt whose task has stopped polling it |
@@ -29,6 +30,7 @@ mod acquisition;
 mod assisted;
 pub(crate) mod call;
 pub(crate) mod claim;
+mod cleanups;
 mod ending;
 mod entries;
 pub(crate) mod hold;
@@ -191,6 +193,9 @@ impl Client {
         let locks = futures_util::stream::unfold(start, |(store, locks, is_first)| async move {
             let this = store.clone();
             let mut locks = locks?;
+            if is_first {
+                runtime::cooperate().await;
+            }
             let next = store.calls.call(async move {
                 this.check_open()?;
                 let item = async { locks.next().await.transpose() };

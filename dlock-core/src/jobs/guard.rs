@@ -280,7 +280,9 @@ impl JobGuard {
             success: None,
         };
         let in_flight = is_success.then(|| store.before_close.token());
+        let cleanup = open.lock.as_ref().map(|lock| store.cleanups.begin(lock.key()));
         let end = async move {
+            let _cleanup = cleanup;
             let JobNotes { store, name, .. } = open.notes.clone();
             let recorded = store.retry(Stake::Hold, until).run(|| open.record()).await;
             let is_worth_recording =

@@ -3,6 +3,7 @@
 use super::notes::{JobNotes, notes_of};
 use super::outlook;
 use super::timetable::Facts;
+use crate::client::runtime::cooperate;
 use crate::types::ledger::{Ledger, millis_at};
 use crate::types::note::{MOVE_KEYS, decode};
 use crate::types::orders::Orders;
@@ -23,6 +24,7 @@ impl Job {
     pub async fn history(&self) -> Result<JobHistory> {
         let notes = self.notes()?;
         self.locks.0.connect().await?;
+        cooperate().await;
         let ledger = notes.read().await?;
         history(&self.locks, &notes, ledger, &notes.read_orders().await?).await
     }

@@ -9,6 +9,7 @@ use super::rules::{Replica, Rules};
 use crate::api::body::until_lost;
 use crate::api::spans;
 use crate::backend::{Note, random_id};
+use crate::client::runtime::cooperate;
 use crate::patterns::into_lock::check_client;
 use crate::types::label;
 use crate::types::ledger::{self, Millis, Occasion, millis, millis_at};
@@ -337,6 +338,7 @@ impl Job {
     /// The errors of [`Locks::inspect`] and [`check`](Self::check).
     pub async fn done(&self) -> Result<Option<JobRun>> {
         let call = self.call()?;
+        cooperate().await;
         Ok(call.done_in(&self.read_runs(&call).await?))
     }
 

@@ -142,7 +142,10 @@ impl Job {
             }
         };
         let until = call.notes.in_op_timeout();
-        self.locks.0.store.calls.call(JobGuard::begin(call, lock.held(), Some(lock), until)).await?.unless_lost()
+        let store = &self.locks.0.store;
+        let key = lock.key().clone();
+        let begin = store.calls.call(JobGuard::begin(call, lock.held(), Some(lock), until));
+        begin.holding(&store.cleanups, &key).await?.unless_lost()
     }
 
     async fn acquire(&self) -> Result<LockGuard> {

@@ -277,6 +277,7 @@ struct Attempt {
 
 impl Attempt {
     async fn wait(mut self, time_up: Option<Moment>, tried_by: Moment) -> Result<AllGuard> {
+        self.wanted.iter_mut().for_each(|lock| lock.0.waits_if_busy = true);
         let mut losses = 0;
         // The first lock is requested alone. Calls for the same locks then meet there, and don't take a part each.
         let mut together = 0;

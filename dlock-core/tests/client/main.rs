@@ -16,6 +16,7 @@ mod group_commit;
 mod local_queue;
 mod locks;
 mod outages;
+mod own_release;
 mod record_backend;
 mod record_contention;
 mod record_properties;

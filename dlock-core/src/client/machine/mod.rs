@@ -116,6 +116,11 @@ impl<T, L: Clone> Machine<T, L> {
         self.request.as_ref().is_some_and(|request| !request.is_running)
     }
 
+    /// Whether the request was cancelled, but may still have an entry in the store.
+    pub(crate) fn is_withdrawing(&self) -> bool {
+        self.request.as_ref().is_some_and(|request| request.cancel.is_none())
+    }
+
     /// Who is in the way, as far as the client knows.
     pub(crate) fn last_seen(&self) -> Option<LockInfo> {
         if self.evidence.seen.is_some() || !self.is_own_in_the_way() {

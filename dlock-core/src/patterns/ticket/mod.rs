@@ -177,7 +177,8 @@ impl LockGuard {
             let parked = parked.ok_or_else(|| Error::lost(LostCause::Released))?;
             Ok(Undelivered { store, ticket: Ticket { key, parked }, time, is_delivered: false })
         };
-        let mut made = held.store().calls.call(park).await.map_err(in_context)?;
+        let park = held.store().calls.call(park).holding(&held.store().cleanups, held.key());
+        let mut made = park.await.map_err(in_context)?;
         made.is_delivered = true;
         Ok(made.ticket.clone())
     }

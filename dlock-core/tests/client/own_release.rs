@@ -1,0 +1,90 @@
+//! What `try_acquire` does about its own client's releases, and about the other tasks of its thread.
+
+use crate::support::{Hooked, SECOND, Step, builder, client, poll_once};
+use dlock_core::memory::Memory;
+use dlock_core::{Clock, ErrorKind, Locks};
+use futures_util::{FutureExt, StreamExt};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+#[tokio::test]
+async fn only_a_release_of_the_same_key_causes_a_second_request() {
+    let requests = Arc::new(AtomicUsize::new(0));
+    let counter = requests.clone();
+    let backend = Hooked::new(move |step, _| {
+        counter.fetch_add(usize::from(step == Step::Try), Ordering::Relaxed);
+        async { Ok(()) }.boxed()
+    });
+    let locks = Locks::new(backend).unwrap();
+    let _reader = locks.lock("a").shared().acquire().await.unwrap();
+    for (released, expected) in [("b", 1), ("a", 2)] {
+        drop(locks.lock(released).shared().acquire().await.unwrap());
+        assert!(locks.lock("a").try_acquire().await.unwrap().is_none());
+        assert_eq!(requests.swap(0, Ordering::Relaxed), expected, "{released}");
+    }
+}
+
+#[tokio::test]
+async fn cancelled_waiter_does_not_keep_a_reader_out() {
+    let locks = client(&Memory::new());
+    let _reader = locks.lock("a").shared().acquire().await.unwrap();
+    assert!(locks.lock("a").acquire().now_or_never().is_none());
+    assert!(locks.lock("a").shared().try_acquire().await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn hanging_release_means_busy_within_the_timeout() {
+    let locks = builder(&Memory::with_clock(Clock::manual())).op_timeout(5 * SECOND).build().unwrap();
+    let lock = locks.lock("a");
+    let _never_polled = lock.acquire().await.unwrap().release();
+    let mut call = lock.try_acquire();
+    assert!(poll_once(&mut call).await.is_none());
+    locks.clock().advance(5 * SECOND);
+    assert!(matches!(poll_once(&mut call).await, Some(Ok(None))));
+
+    let mut call = lock.try_acquire();
+    assert!(poll_once(&mut call).await.is_none());
+    drop(locks.close().now_or_never());
+    assert_eq!(call.await.unwrap_err().kind(), ErrorKind::Closed);
+}
+
+#[tokio::test]
+async fn failed_release_means_busy_even_if_the_clock_stands_still() {
+    let memory = Memory::with_clock(Clock::manual());
+    let lock = builder(&memory).op_timeout(SECOND / 5).build().unwrap().lock("a");
+    let guard = lock.acquire().await.unwrap();
+    memory.set_available(false);
+    drop(guard.release().now_or_never());
+    memory.set_available(true);
+    assert!(lock.try_acquire().await.unwrap().is_none());
+}
+
+#[tokio::test]
+async fn polling_loop_lets_other_tasks_run() {
+    for call in ["try_acquire", "wait_at_most", "inspect", "list", "done", "history"] {
+        let locks = client(&Memory::new());
+        let _guard = locks.lock("a").acquire().await.unwrap();
+        let other = tokio::spawn(async {});
+        for _ in 0..300 {
+            match call {
+                "try_acquire" => drop(locks.lock("a").try_acquire().await.unwrap()),
+                "wait_at_most" => drop(locks.lock("a").wait_at_most(Default::default()).acquire().await.unwrap_err()),
+                "inspect" => drop(locks.inspect("a").await.unwrap()),
+                "list" => assert_eq!(locks.list("").count().await, 1),
+                "done" => drop(locks.job("b").done().await.unwrap()),
+                _ => drop(locks.job("b").history().await.unwrap()),
+            }
+        }
+        assert!(other.is_finished(), "{call}");
+    }
+}
+
+#[tokio::test]
+async fn grants_releases_and_close_never_yield() {
+    let locks = client(&Memory::new());
+    for _ in 0..300 {
+        let guard = locks.lock("a").try_acquire().now_or_never().unwrap().unwrap().unwrap();
+        guard.release().now_or_never().unwrap().unwrap();
+    }
+    locks.close().now_or_never().unwrap().unwrap();
+}
