@@ -7,6 +7,7 @@ mod own_release;
 mod round_trips;
 mod shards;
 mod slow_replies;
+mod stale_password;
 mod standbys;
 mod worker;
 

@@ -14,4 +14,6 @@ pub(crate) struct Settings {
     pub(crate) outage: Option<Duration>,
     pub(crate) wait_through_outages: bool,
     pub(crate) local_window: Duration,
+    /// Whether the client is lazy and its credentials can change, so that a spawned candidate retries `Unauthorized`.
+    pub(crate) awaits_credentials: bool,
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod config;
 mod config_file;
+mod credentials;
 mod driver;
 pub(crate) mod hosts;
 pub(crate) mod registry;

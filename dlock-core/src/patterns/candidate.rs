@@ -32,6 +32,10 @@ impl Election {
     /// in [`spawn_fallible`](Self::spawn_fallible). The task runs on the caller's tokio runtime, or else on the
     /// client's.
     ///
+    /// An error of [`campaign`](Self::campaign) ends the candidate, with one exception. On a
+    /// [lazy](crate::Config::lazy) client whose credentials come from a file or a provider, the candidate logs
+    /// [`Unauthorized`](ErrorKind::Unauthorized) and retries, because the credentials may still be corrected.
+    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), dlock_core::Error> {
@@ -106,7 +110,8 @@ impl Election {
     async fn serve(&self, address: &str, work: &mut Work, on_failure: OnFailure, control: &Control) -> Result<()> {
         let clock = self.locks.clock();
         let mut pause = FIRST_PAUSE;
-        while let Some(term) = control.unless_stopped(self.campaign(address.to_owned())).await {
+        let retried = self.locks.0.store.settings.awaits_credentials.then_some(ErrorKind::Unauthorized);
+        while let Some(term) = control.unless_stopped(self.campaign_with(address.to_owned(), retried)).await {
             let term = term?;
             let began = clock.now();
             term.set_resigning(control.stop.clone());

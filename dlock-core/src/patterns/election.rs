@@ -111,6 +111,15 @@ impl Election {
     /// closed. An address of more than [`Request::MAX_LABEL_BYTES`] bytes is
     /// [`InvalidConfig`](ErrorKind::InvalidConfig).
     pub fn campaign<A: Into<String>>(&self, address: A) -> impl Future<Output = Result<Leadership>> + Send + use<A> {
+        self.campaign_with(address.into(), None)
+    }
+
+    /// Errors of the kind `retried` never end this campaign.
+    pub(super) fn campaign_with(
+        &self,
+        address: String,
+        retried: Option<ErrorKind>,
+    ) -> impl Future<Output = Result<Leadership>> + Send + use<> {
         let has_campaigned = self.has_campaigned.clone();
         let mut lock = self.lock.clone().label(address);
         // Two candidates of one client must not share a lease, which has only one label.
@@ -132,9 +141,8 @@ impl Election {
                     Err(error) => error,
                 };
                 // A store that is closed for maintenance may answer with any error, even one about permissions.
-                if has_campaigned.load(Ordering::Relaxed) && lock.requested_ttl().is_ok() {
-                    retry.set_stake(Stake::Duty);
-                }
+                let retries_all = has_campaigned.load(Ordering::Relaxed) && lock.requested_ttl().is_ok();
+                retry.set_stake(if retries_all || retried == Some(error.kind()) { Stake::Duty } else { Stake::Wait });
                 match retry.judge(error) {
                     Verdict::Again(error) => {
                         if lock.0.client.store.count_failure("campaign", &error) {
