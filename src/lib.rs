@@ -36,7 +36,7 @@
 //! | let a few callers in at once | [`Lock::permits`], [`Lock::shared`] or [`Locks::any`] | [limit concurrency](manual::limit_concurrency) |
 //! | refuse the late write of a former holder | [`Held::token`] and [`fence`] | [protect data](manual::protect_data) |
 //! | hand a held lock to another process | [`LockGuard::into_ticket`] | [run a pipeline](manual::run_a_pipeline) |
-//! | let operators choose the store | [`Config`], then [`Registry::connect_with`] | [configure the store](manual::configure_the_store) |
+//! | let operators choose the store | [`Config`], then [`connect_with`] | [configure the store](manual::configure_the_store) |
 //! | test without a server | `memory:` and [`Clock::manual`] | [test your code](manual::test_your_code) |
 //! | get traces, logs and metrics | `tracing`, and the feature `metrics` | [monitor](manual::monitor) |
 //! | switch from another library | both locks, for one rollout | [replace your lock](manual::replace_your_lock) |
@@ -170,9 +170,30 @@ pub async fn connect(url: &str) -> Result<Locks> {
     registry().connect(url).await
 }
 
+/// Connects with the settings of a [`Config`], such as one from your service's configuration file.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let config: dlocks::Config = serde_json::from_str(r#"{ "url": "memory:", "ttl": "10s" }"#)?;
+/// let locks = dlocks::connect_with(&config).await?;
+/// assert_eq!(locks.lock("invoices/42").await?.ttl().as_secs(), 10);
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Cancel safety
+/// Cancel-safe, because the client holds no lock yet.
+///
+/// # Errors
+/// Fails in the same cases as [`Registry::connect_with`].
+pub async fn connect_with(config: &Config) -> Result<Locks> {
+    registry().connect_with(config).await
+}
+
 /// Returns a registry with all stores whose cargo features are enabled.
 ///
-/// With a URL, most programs call [`connect`] instead. With a [`Config`], call [`Registry::connect_with`].
+/// Most programs call [`connect`] or [`connect_with`] instead.
 ///
 /// Some stores can use your own pool, client or credentials. Add their module's `driver_with(…)` with
 /// [`Registry::with`], and connect through the registry:

@@ -1,7 +1,7 @@
 //! [`Lock`]: one key and the settings for locking it.
 
 use super::acquire::{self, Acquire, TryAcquire};
-use super::guard::Held;
+use super::guard::{Held, LockGuard};
 use super::options::LockOptions;
 use crate::types::label;
 use crate::{Mode, Result};
@@ -18,7 +18,7 @@ use std::time::Duration;
 /// | wait for the lock, and run work that can fail | [`run_fallible`](Lock::run_fallible) |
 /// | do the same with work that can't fail | [`run`](Lock::run) |
 /// | skip the work while another caller holds the lock | [`try_run_fallible`](Lock::try_run_fallible) or [`try_run`](Lock::try_run) |
-/// | get a guard, and watch for a loss yourself | [`acquire`](Lock::acquire) or [`try_acquire`](Lock::try_acquire) |
+/// | get a guard, and watch for a loss yourself | `.await`, [`acquire`](Lock::acquire) or [`try_acquire`](Lock::try_acquire) |
 /// | do the work only once, however many replicas call | [`Locks::job`](crate::Locks::job), and no `Lock` |
 /// | limit the wait | [`wait_at_most`](Lock::wait_at_most) |
 /// | allow several holders | [`permits`](Lock::permits) or [`shared`](Lock::shared) |
@@ -394,5 +394,26 @@ impl Lock {
             let Some(guard) = acquire.await? else { return Ok(None) };
             guard.run(body).await?.unless_lost().map(Some)
         }
+    }
+}
+
+/// Awaiting this value is short for [`acquire`](Lock::acquire).
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
+/// let guard = locks.lock("a").await?;
+/// assert!(locks.lock("a").try_acquire().await?.is_none());
+/// guard.release().await?;
+/// # Ok(())
+/// # }
+/// ```
+impl IntoFuture for Lock {
+    type Output = Result<LockGuard>;
+    type IntoFuture = Acquire;
+
+    fn into_future(self) -> Self::IntoFuture {
+        self.acquire()
     }
 }

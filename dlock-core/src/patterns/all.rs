@@ -12,6 +12,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::pin::Pin;
 use std::time::Duration;
 
 impl Locks {
@@ -265,6 +266,27 @@ impl AllLocks {
         }
         let wanted = by_key.into_values().map(|(lock, _)| lock).collect();
         Ok(Attempt { wanted, guards: Vec::new(), outer: self.outer.clone() })
+    }
+}
+
+/// Awaiting this value is short for [`acquire`](AllLocks::acquire).
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
+/// let guard = locks.all(["a", "b"]).await?;
+/// assert!(locks.lock("a").try_acquire().await?.is_none());
+/// guard.release().await?;
+/// # Ok(())
+/// # }
+/// ```
+impl IntoFuture for AllLocks {
+    type Output = Result<AllGuard>;
+    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.acquire())
     }
 }
 

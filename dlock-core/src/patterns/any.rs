@@ -6,6 +6,7 @@ use crate::client::watchdog::while_polled;
 use crate::flow::retry::Stake;
 use crate::{Error, ErrorKind, Held, Lock, LockGuard, Locks, Moment, Result};
 use futures_util::future::select_all;
+use std::pin::Pin;
 use std::time::Duration;
 
 impl Locks {
@@ -173,5 +174,26 @@ impl AnyLock {
     fn timed_out(&self) -> Error {
         let message = format!("others held all {} locks until the time limit was reached", self.choices.len());
         Error::new(ErrorKind::TimedOut, message)
+    }
+}
+
+/// Awaiting this value is short for [`acquire`](AnyLock::acquire).
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
+/// let guard = locks.any(["a", "b"]).await?;
+/// assert!(locks.lock("a").try_acquire().await?.is_none());
+/// guard.release().await?;
+/// # Ok(())
+/// # }
+/// ```
+impl IntoFuture for AnyLock {
+    type Output = Result<LockGuard>;
+    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.acquire())
     }
 }
