@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod recorder;
+mod status;
 mod without_subscriber;
 
 use dlock_fixtures::{PATIENT, Store, wait_until, with_parameters};
@@ -126,6 +127,7 @@ async fn wait_is_a_span_under_the_callers_with_its_outcome() {
             trace.expect_closed(id);
             let wait = trace.wait_of(id, key);
             assert_eq!(["mode", "outcome", "token", "error.kind"].map(|name| wait.field(name)), expected, "{id}");
+            assert_eq!(wait.field("otel.status_code"), if id == "errs" { "ERROR" } else { "" }, "{id}");
         }
         let is_ours = |span: &Seen| span.field("test") == trace.name;
         let lines = find(|event| event.name == "event" && event.parents.iter().any(is_ours));

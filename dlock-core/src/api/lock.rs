@@ -124,6 +124,7 @@ impl Lock {
     /// # }
     /// ```
     pub fn group(mut self, name: &'static str) -> Self {
+        self.0.client.register_group(name);
         self.0.group = Some(name);
         self
     }

@@ -3,6 +3,7 @@
 use crate::backend::Parked;
 use crate::backend::parked::cannot_park;
 use crate::client::Client;
+use crate::client::metrics::{ClientMetrics, Outcome};
 use crate::client::queue::{LocalQueue, QueueSettings, Terms};
 use crate::{Capabilities, Error, ErrorKind, Lease, LockBackend, LockGuard, Mode, Moment, Result, Ttl};
 use std::sync::Arc;
@@ -89,6 +90,17 @@ impl LockOptions {
 
     pub(crate) fn label(&self) -> Arc<str> {
         self.label.clone().unwrap_or_else(|| self.client.store.settings.label.clone())
+    }
+
+    pub(crate) fn metrics(&self) -> ClientMetrics {
+        self.client.store.metrics.of_group(self.group)
+    }
+
+    /// Counts an error that no `acquire` or `try_acquire` of this lock has returned, as when `all` can't connect.
+    pub(crate) fn count_error(&self, error: &Error) {
+        if self.client.store.runtime().is_in_this_process() {
+            self.metrics().acquire_ended(Outcome::of_error(error.kind()));
+        }
     }
 
     /// The client must be connected.

@@ -7,6 +7,7 @@ use crate::patterns::election::{Term, log_resignation};
 use crate::{Held, Leader, Result};
 use std::fmt;
 use std::ops::Deref;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
 impl Locks {
@@ -66,7 +67,10 @@ impl Election {
         let address = address.into();
         loop {
             let term = self.campaign(&address)?;
-            let output = spans::term(&term).in_scope(|| body(term.held()));
+            let span = spans::term(&term);
+            let output = catch_unwind(AssertUnwindSafe(|| span.in_scope(|| body(term.held()))));
+            spans::end_work(span, &term, output.is_err());
+            let output = output.unwrap_or_else(|panic| resume_unwind(panic));
             if term.is_valid() {
                 log_resignation(term.resign());
                 return Ok(output);

@@ -94,9 +94,11 @@ impl Job {
             Ok(guard) => guard,
             Err(skipped) => return Ok(skipped),
         };
-        let output = catch_unwind(AssertUnwindSafe(|| spans::job(&guard).in_scope(|| body(guard.held()))));
+        let span = spans::job(&guard);
+        let output = catch_unwind(AssertUnwindSafe(|| span.in_scope(|| body(guard.held()))));
         let kept = guard.check();
         let (state, detail) = verdict(&output);
+        spans::end_work(span, &guard, state == RunState::Failed);
         let _logged = block_on(runtime, guard.end(state, detail));
         outcome(output, kept)
     }

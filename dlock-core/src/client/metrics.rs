@@ -1,6 +1,6 @@
 //! [`ClientMetrics`]: what a client reports if the `metrics` cargo feature is enabled.
 
-use crate::LostCause;
+use crate::{ErrorKind, LostCause};
 use std::time::Duration;
 
 #[derive(Clone, Copy, Debug)]
@@ -14,17 +14,56 @@ pub(crate) struct ClientMetrics {
 }
 
 /// Adds one to the `dlock_waiting` metric until this value is dropped.
-pub(crate) struct WaitingGauge(ClientMetrics);
+pub(crate) struct WaitingGauge {
+    #[cfg(feature = "metrics")]
+    gauge: metrics::Gauge,
+}
+
+/// How a call of `acquire` or `try_acquire` has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    Acquired,
+    Busy,
+    TimedOut,
+    Cancelled,
+    Failed,
+}
+
+impl Outcome {
+    pub(crate) fn of_error(kind: ErrorKind) -> Self {
+        match kind {
+            ErrorKind::TimedOut => Self::TimedOut,
+            // An ordinary shutdown must not raise an alert.
+            ErrorKind::Closed => Self::Cancelled,
+            _ => Self::Failed,
+        }
+    }
+
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::Acquired => "acquired",
+            Self::Busy => "busy",
+            Self::TimedOut => "timed_out",
+            Self::Cancelled => "cancelled",
+            Self::Failed => "failed",
+        }
+    }
+}
+
+#[cfg(feature = "metrics")]
+macro_rules! handle {
+    ($kind:ident($name:literal, $this:expr $(, $label:literal => $value:expr)?)) => {
+        match $this.group {
+            None => metrics::$kind!($name, "backend" => $this.backend $(, $label => $value)?),
+            Some(group) => metrics::$kind!($name, "backend" => $this.backend, "group" => group $(, $label => $value)?),
+        }
+    };
+}
 
 macro_rules! update {
     ($kind:ident($name:literal, $this:expr $(, $label:literal => $value:expr)?).$update:ident($by:expr)) => {
         #[cfg(feature = "metrics")]
-        match $this.group {
-            None => metrics::$kind!($name, "backend" => $this.backend $(, $label => $value)?).$update($by),
-            Some(group) => {
-                metrics::$kind!($name, "backend" => $this.backend, "group" => group $(, $label => $value)?).$update($by)
-            }
-        }
+        handle!($kind($name, $this $(, $label => $value)?)).$update($by);
         #[cfg(not(feature = "metrics"))]
         let _ = &$this;
     };
@@ -44,6 +83,7 @@ impl ClientMetrics {
                 Seconds,
                 "How long a lock was held until it was released or lost"
             );
+            describe_counter!("dlock_acquires_total", "Calls that asked for a lock, by outcome");
             describe_counter!("dlock_contended_total", "Attempts that found the lock held by another client");
             describe_counter!("dlock_renew_failed_total", "Failed renewals, each of which is retried");
             describe_counter!("dlock_lost_total", "Lost locks, by cause");
@@ -52,7 +92,26 @@ impl ClientMetrics {
             describe_counter!("dlock_terms_total", "Terms that this process has begun as a leader");
             describe_gauge!("dlock_leading", "Elections that this process leads");
         }
-        Self { backend, group: None }
+        let metrics = Self { backend, group: None };
+        metrics.start_at_zero();
+        metrics
+    }
+
+    /// Creates the counters, because Prometheus's `increase` misses an event with which its counter first appears.
+    pub(super) fn start_at_zero(self) {
+        for outcome in [Outcome::Acquired, Outcome::Busy, Outcome::TimedOut, Outcome::Cancelled, Outcome::Failed] {
+            update!(counter("dlock_acquires_total", self, "outcome" => outcome.as_str()).increment(0));
+        }
+        for cause in [LostCause::Expired, LostCause::Revoked, LostCause::SessionEnded, LostCause::MaxHold] {
+            update!(counter("dlock_lost_total", self, "cause" => cause.as_str()).increment(0));
+        }
+        for outcome in ["succeeded", "failed", "cancelled", "never_ended", "out_of_attempts"] {
+            update!(counter("dlock_job_outcomes_total", self, "outcome" => outcome).increment(0));
+        }
+        update!(counter("dlock_contended_total", self).increment(0));
+        update!(counter("dlock_renew_failed_total", self).increment(0));
+        update!(counter("dlock_stuck_total", self).increment(0));
+        update!(counter("dlock_terms_total", self).increment(0));
     }
 
     pub(crate) fn of_group(self, group: Option<&'static str>) -> Self {
@@ -64,8 +123,18 @@ impl ClientMetrics {
     }
 
     pub(crate) fn waiting(self) -> WaitingGauge {
-        update!(gauge("dlock_waiting", self).increment(1));
-        WaitingGauge(self)
+        #[cfg(feature = "metrics")]
+        {
+            let gauge = handle!(gauge("dlock_waiting", self));
+            gauge.increment(1);
+            WaitingGauge { gauge }
+        }
+        #[cfg(not(feature = "metrics"))]
+        WaitingGauge {}
+    }
+
+    pub(crate) fn acquire_ended(self, outcome: Outcome) {
+        update!(counter("dlock_acquires_total", self, "outcome" => outcome.as_str()).increment(1));
     }
 
     pub(crate) fn acquired(self, waited: Duration) {
@@ -105,8 +174,9 @@ impl ClientMetrics {
     }
 }
 
+#[cfg(feature = "metrics")]
 impl Drop for WaitingGauge {
     fn drop(&mut self) {
-        update!(gauge("dlock_waiting", self.0).decrement(1));
+        self.gauge.decrement(1);
     }
 }

@@ -50,7 +50,7 @@ mod waiting_task;
 pub(crate) mod watchdog;
 
 use crate::flow::retry::Stake;
-use crate::{Capabilities, Error, ErrorKind, LockBackend, LockInfo, LockKey, Result};
+use crate::{Capabilities, Error, ErrorKind, LockBackend, LockInfo, LockKey, Result, locked};
 use call::{Call, Calls};
 use futures_core::stream::BoxStream;
 use futures_util::future::join_all;
@@ -60,9 +60,10 @@ use queue::{LocalQueue, QueueSettings, Queues};
 use runtime::ClientRuntime;
 use scopes::Scopes;
 use settings::Settings;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use store::Store;
 use tokio_util::task::TaskTracker;
@@ -83,6 +84,8 @@ pub(crate) struct Client {
     /// Set as soon as the backend is connected.
     capabilities: OnceLock<Capabilities>,
     has_warned_of_ttl: AtomicBool,
+    /// The groups whose counters exist.
+    groups: Mutex<BTreeSet<&'static str>>,
 }
 
 impl Client {
@@ -100,6 +103,16 @@ impl Client {
             lazy,
             capabilities: OnceLock::new(),
             has_warned_of_ttl: AtomicBool::new(false),
+            groups: Mutex::default(),
+        }
+    }
+
+    /// Starts a group's counters at its first use.
+    pub(crate) fn register_group(&self, group: &'static str) {
+        // A forked child may have inherited a locked mutex.
+        if cfg!(feature = "metrics") && self.store.runtime().is_in_this_process() && locked(&self.groups).insert(group)
+        {
+            self.store.metrics.of_group(Some(group)).start_at_zero();
         }
     }
 

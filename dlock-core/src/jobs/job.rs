@@ -269,9 +269,10 @@ impl Job {
                 guard.start();
                 body(held)
             };
-            let output = until_lost(lost, body, held).instrument(span).await;
+            let output = until_lost(lost, body, held).instrument(span.clone()).await;
             let kept = guard.check();
             let (state, detail) = output.as_ref().map_or((RunState::Cancelled, ""), verdict);
+            spans::end_work(span, &guard, state == RunState::Failed);
             let _logged = guard.end(state, detail).await;
             outcome(output.map_err(|cause| guard.loss(cause))?, kept)
         }

@@ -337,8 +337,9 @@ impl Runner {
         if held.is_valid() {
             guard.start();
         }
+        let span = spans::job(&guard);
         let ended = {
-            let mut work = std::pin::pin!(self.control.work(&mut self.work, held, spans::job(&guard)));
+            let mut work = std::pin::pin!(self.control.work(&mut self.work, held, span.clone()));
             match clock.timeout_at(overdue_at, &mut work).await {
                 Some(ended) => ended,
                 None => {
@@ -350,6 +351,12 @@ impl Runner {
         let has_succeeded = matches!(ended, Ended::Returned) && guard.is_valid();
         // A line of a crontab does not learn of a stop, so its failure is its own.
         let was_told = self.control.is_stopping() && self.line.is_none();
+        let has_failed = match ended {
+            Ended::Failed { .. } => !was_told,
+            Ended::Panicked => true,
+            Ended::Returned | Ended::Dropped => false,
+        };
+        spans::end_work(span, &guard, has_failed);
         // With explicit attempts, only the detail about the lost lock tells a broken run from a failed one.
         let is_broken = self.job.attempts.is_some() && !guard.is_valid();
         let success_detail = match &self.line {

@@ -242,7 +242,11 @@ impl AllLocks {
                 format!("{} locks are too many for one call; use at most {}", self.parts.len(), Self::MAX_LOCKS);
             return Err(Error::invalid_config(message));
         }
-        self.locks.0.connect_within(limit).await?;
+        self.locks.0.connect_within(limit).await.inspect_err(|error| {
+            if let Some(first) = self.parts.first() {
+                first.0.count_error(error);
+            }
+        })?;
         let mut by_key = BTreeMap::new();
         for lock in &self.parts {
             check_client(lock, &self.locks)?;
@@ -400,7 +404,9 @@ impl Attempt {
             let answer_by = tried_by.max(store.clock.now() + FIRST_ANSWER);
             let Some(one) = store.clock.timeout_at(answer_by, tries.next()).await.flatten() else {
                 let key = lock.0.queue_settings()?.key;
-                return outcome.and(Err(store.in_context(Error::no_answer(Effect::Unknown), "acquire", &key)));
+                let error = store.in_context(Error::no_answer(Effect::Unknown), "acquire", &key);
+                lock.0.count_error(&error);
+                return outcome.and(Err(error));
             };
             match one {
                 Ok(Some(guard)) if matches!(outcome, Ok(true)) => self.guards.push(guard),

@@ -161,7 +161,7 @@ impl AnyLock {
             )));
         }
         self.choices.iter().try_for_each(|lock| check_client(lock, &self.locks))?;
-        self.locks.0.connect().await?;
+        self.locks.0.connect().await.inspect_err(|error| self.choices[0].0.count_error(error))?;
         self.choices.iter().try_for_each(|lock| lock.requested_ttl().map(drop))?;
         for lock in &self.choices {
             if let Some(guard) = lock.try_acquire().await? {

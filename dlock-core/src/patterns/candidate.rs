@@ -115,7 +115,10 @@ impl Election {
             let term = term?;
             let began = clock.now();
             term.set_resigning(control.stop.clone());
-            let error = match control.work(work, term.held(), spans::term(&term)).await {
+            let span = spans::term(&term);
+            let ended = control.work(work, term.held(), span.clone()).await;
+            spans::end_work(span, &term, matches!(ended, Ended::Failed { .. } | Ended::Panicked));
+            let error = match ended {
                 Ended::Failed { log: error, .. } => error,
                 Ended::Panicked if on_failure == OnFailure::Campaign => "the work panicked".to_owned(),
                 Ended::Panicked => {

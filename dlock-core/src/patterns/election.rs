@@ -181,7 +181,10 @@ impl Election {
             loop {
                 let term = this.campaign(address.clone()).await?;
                 let work = until_lost(term.lost(), &mut body, term.held());
-                let Ok(output) = work.instrument(spans::term(&term)).await else { continue };
+                let span = spans::term(&term);
+                let ended = work.instrument(span.clone()).await;
+                spans::end_work(span, &term, matches!(ended, Ok(Err(_))));
+                let Ok(output) = ended else { continue };
                 // A body that has seen the loss may have returned because of it.
                 if !term.was_loss_seen() || output.is_err() {
                     log_resignation(term.resign().await);

@@ -200,7 +200,7 @@ impl Inner {
         limit: Option<Duration>,
     ) -> Result<(Lock, Mode, Arc<tokio::sync::Mutex<()>>)> {
         check_client(&lock, &self.locks)?;
-        self.locks.0.connect_within(limit).await?;
+        self.locks.0.connect_within(limit).await.inspect_err(|error| lock.0.count_error(error))?;
         let mode = lock.0.queue_settings()?.mode;
         let capabilities = self.locks.capabilities();
         if !capabilities.shared || !capabilities.shows.label {

@@ -5,6 +5,8 @@
 mod support;
 
 mod bursts;
+#[cfg(feature = "metrics")]
+mod counters;
 mod crowds;
 mod encodings;
 #[path = "../../src/simulation/events.rs"]
