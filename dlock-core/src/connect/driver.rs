@@ -335,8 +335,12 @@ impl Driver {
         known.sort_unstable();
         known.dedup();
         let hint = mistyped.or_else(|| hints::nearest(unknown, own));
-        let hint = hint.map_or(String::new(), |name| format!("write {name}= if you mean that, or "));
-        Err(Error::invalid_config(format!("{problem}; {hint}use one of {}", known.join(", "))))
+        let advice = match hint {
+            Some(name) if mistyped.is_some() => format!("write {name}= if you mean that"),
+            Some(name) => format!("write {name}= if you mean that, or use one of {}", known.join(", ")),
+            None => format!("use one of {}", known.join(", ")),
+        };
+        Err(Error::invalid_config(format!("{problem}; {advice}")))
     }
 }
 

@@ -159,7 +159,10 @@ impl Registry {
         } else {
             self.connect_stores(&settings.url).await?
         };
-        settings.builder(backend).build_on(runtime, lazy).map_err(|error| url.without_doubtful_parts(error))
+        let locks =
+            settings.builder(backend).build_on(runtime, lazy).map_err(|error| url.without_doubtful_parts(error))?;
+        locks.0.store.location.get_or_init(|| url.location());
+        Ok(locks)
     }
 
     /// The drivers, in the order in which they are asked for a URL.
