@@ -130,8 +130,9 @@ impl Machine {
         let advice = match first {
             "root" => "dlock does not switch users, so remove the name, and run dlock as root".to_owned(),
             user => format!(
-                "dlock does not switch users, so write `su -s /bin/sh {user} -c 'COMMAND'` and run dlock as root, or \
-                 remove the name and run dlock as that user"
+                "dlock does not switch users, so run dlock as root and write `/usr/sbin/runuser -u {user} -- sh -c \
+                 'COMMAND'` (without runuser, write `su -s /bin/sh {user} -c 'COMMAND'`), and start any daemon with \
+                 `setsid -f`; or remove the name and run dlock as that user"
             ),
         };
         match (is_account, is_program(first)) {

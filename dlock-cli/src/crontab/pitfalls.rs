@@ -24,9 +24,15 @@ pub(super) fn warn_of_background_in_session(command: &str, warnings: &mut Vec<St
     let ends_in_background = shell_words(command)
         .into_iter()
         .any(|word| word.strip_suffix(['\'', '"']).is_some_and(|quoted| quoted.trim_end().ends_with('&')));
+    // `runuser -u` opens no session, so its background work stays under the lock.
+    let words: Vec<_> = all_words(command).filter(|word| !word.is_empty()).collect();
+    let is_plain_runuser = words
+        .windows(4)
+        .any(|words| matches!(words, [program, "-u" | "--user", _, "--"] if program.ends_with("runuser")));
+    let wrappers: &[_] = if is_plain_runuser { &["su", "script"] } else { &["su", "runuser", "script"] };
     if ends_in_background
         && find_program(command, &["setsid"]).is_none()
-        && let Some(program) = find_program(command, &["su", "runuser", "script"])
+        && let Some(program) = find_program(command, wrappers)
     {
         warnings.push(format!(
             "the command of {program} ends in &, so its work may run without the lock; remove the &, or start a \

@@ -133,6 +133,7 @@ impl Supervisor {
         // Unlock the file explicitly. If the command has started a daemon, the daemon may still have the file open. The
         // file would then stay locked after this process closes it.
         let _ = handoff.lock_keeper.map(|file| file.unlock());
+        supervisor.reports.push(Report::Escaped(supervisor.job.sessions.escaped()));
         for report in supervisor.reports.iter().chain([&report]) {
             report.write(&mut reports).await;
         }

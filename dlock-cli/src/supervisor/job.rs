@@ -321,7 +321,7 @@ impl Member {
 impl fmt::Display for Member {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.target {
-            Target::Process(process) => write!(f, "{:?} (pid {})", process.name, process.pid),
+            Target::Process(process) => write!(f, "{process}"),
             Target::Hidden(pid) => write!(f, "pid {pid}"),
             Target::Group(group) => write!(f, "process group {group}"),
         }
@@ -330,8 +330,13 @@ impl fmt::Display for Member {
 
 /// Names the first few living members, for a message. Returns `None` if all are zombies.
 pub(super) fn names(members: &[Member]) -> Option<String> {
-    const SHOWN: usize = 20;
     let names: Vec<_> = members.iter().filter(|member| !member.is_zombie()).map(Member::to_string).collect();
+    listed(&names)
+}
+
+/// Joins the first few names. Returns `None` if there are none.
+pub(super) fn listed(names: &[String]) -> Option<String> {
+    const SHOWN: usize = 20;
     match names.len() {
         0 => None,
         1..=SHOWN => Some(names.join(", ")),

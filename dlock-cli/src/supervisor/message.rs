@@ -32,6 +32,8 @@ pub(super) enum Report {
     Starting(Pid),
     /// The leaders of the wrappers' sessions that are in the job. `dlock` needs them to kill the job itself.
     Sessions(Vec<Pid>),
+    /// The leaders of the wrappers' sessions that have left the job, and still have processes at its end.
+    Escaped(Vec<Pid>),
     /// A message for the user.
     Notice(String),
     /// The supervisor itself has received a termination signal, as when systemd signals every process of a service.
@@ -84,11 +86,11 @@ impl Instruction {
 
 impl Report {
     pub(super) async fn write(&self, to: &mut (impl AsyncWrite + Unpin)) {
+        let words = |pids: &[Pid]| pids.iter().map(Pid::to_string).collect::<Vec<_>>().join(" ");
         let line = match self {
             Report::Starting(pid) => format!("starting {pid}\n"),
-            Report::Sessions(leaders) => {
-                format!("sessions {}\n", leaders.iter().map(Pid::to_string).collect::<Vec<_>>().join(" "))
-            }
+            Report::Sessions(leaders) => format!("sessions {}\n", words(leaders)),
+            Report::Escaped(leaders) => format!("escaped {}\n", words(leaders)),
             Report::Notice(text) => format!("notice {}\n", crate::text::printable(text)),
             Report::Signalled => "signalled \n".to_owned(),
             Report::Exited(status) => format!("exited {status}\n"),
@@ -109,11 +111,11 @@ impl Report {
     /// Returns `None` if the supervisor has exited. Cancel-safe.
     pub(super) async fn read(from: &mut Lines<impl AsyncBufRead + Unpin>) -> Option<Self> {
         let line = from.next_line().await.ok()??;
+        let pids = |words: &str| words.split(' ').filter_map(|pid| Pid::from_raw(pid.parse().ok()?)).collect();
         match line.split_once(' ')? {
             ("starting", pid) => Pid::from_raw(pid.parse().ok()?).map(Report::Starting),
-            ("sessions", leaders) => {
-                Some(Report::Sessions(leaders.split(' ').filter_map(|pid| Pid::from_raw(pid.parse().ok()?)).collect()))
-            }
+            ("sessions", leaders) => Some(Report::Sessions(pids(leaders))),
+            ("escaped", leaders) => Some(Report::Escaped(pids(leaders))),
             ("notice", text) => Some(Report::Notice(text.to_owned())),
             ("signalled", _) => Some(Report::Signalled),
             ("exited", status) => status.parse().ok().map(Report::Exited),
@@ -149,6 +151,7 @@ mod tests {
             Report::Starting(Pid::from_raw(42).unwrap()),
             Report::Sessions(Vec::new()),
             Report::Sessions([7, 42].into_iter().filter_map(Pid::from_raw).collect()),
+            Report::Escaped(vec![Pid::from_raw(7).unwrap()]),
             Report::Notice("two words".to_owned()),
             Report::Signalled,
             Report::Exited(1),

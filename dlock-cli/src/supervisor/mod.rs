@@ -18,6 +18,7 @@
 //! survives a signal to the caller's group. The [`witness`] tells such a signal from a signal to `dlock` alone.
 
 mod child;
+mod escaped;
 mod handoff;
 mod job;
 mod launcher;
@@ -34,6 +35,7 @@ mod terminal;
 mod witness;
 mod wrapper;
 
+pub(crate) use escaped::Escaped;
 pub(crate) use leases::Leases;
 pub(crate) use leash::{Fate, Leash, Step};
 pub(crate) use membership::{Purpose, is_in_job_of};

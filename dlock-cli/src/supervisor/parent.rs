@@ -7,7 +7,7 @@ use super::process::{Process, children};
 use super::sessions::Sessions;
 use super::terminal::{self, Foreground};
 use super::witness::Witness;
-use super::{Settings, internal_subcommand, reaper};
+use super::{Escaped, Settings, internal_subcommand, reaper};
 use crate::exit::{self, Failure, SOFTWARE};
 use crate::messages;
 use dlocks::Moment;
@@ -70,6 +70,7 @@ pub(crate) struct SupervisedCommand {
     has_reported_other_user: bool,
     /// Whether the supervisor has ended processes that the command left running.
     pub(crate) has_ended_leftovers: bool,
+    pub(crate) escaped: Escaped,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -178,6 +179,7 @@ impl SupervisedCommand {
             has_killed: false,
             has_reported_other_user: false,
             has_ended_leftovers: false,
+            escaped: Escaped::default(),
         }
     }
 
@@ -266,6 +268,7 @@ impl SupervisedCommand {
                 }
                 Some(Report::Sessions(leaders)) if self.has_killed => self.sessions.extend(leaders),
                 Some(Report::Sessions(leaders)) => self.sessions = leaders,
+                Some(Report::Escaped(leaders)) => self.escaped = Escaped { leaders },
                 Some(Report::Notice(text)) => messages::queue(&text),
                 Some(Report::EndingLeftovers) => self.has_ended_leftovers = true,
                 Some(Report::Signalled) if self.is_unattended => {

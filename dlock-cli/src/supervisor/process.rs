@@ -1,9 +1,9 @@
 //! [`Process`]: what Linux reports about a process in `/proc`.
 
 use rustix::process::{Pid, Signal, getpid};
-use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;
+use std::{fmt, fs};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Process {
@@ -19,6 +19,7 @@ pub(super) struct Process {
     pub(super) started: u64,
     parent: i32,
     ignored_signals: u64,
+    handled_signals: u64,
 }
 
 impl Process {
@@ -49,6 +50,7 @@ impl Process {
             has_terminal: field(7)? != "0",
             started: field(22)?.parse().ok()?,
             ignored_signals: field(33)?.parse().ok()?,
+            handled_signals: field(34)?.parse().ok()?,
         })
     }
 
@@ -68,6 +70,23 @@ impl Process {
 
     pub(super) fn ignores(&self, signal: Signal) -> bool {
         self.ignored_signals & (1 << (signal.as_raw() - 1)) != 0
+    }
+
+    pub(super) fn handles(&self, signal: Signal) -> bool {
+        self.handled_signals & (1 << (signal.as_raw() - 1)) != 0
+    }
+
+    /// Whether its standard input is a pipe, other than the one that it may have inherited from `dlock`. Linux shows
+    /// that of another user's process only with `CAP_SYS_PTRACE`.
+    pub(super) fn is_filter(&self) -> bool {
+        let Ok(input) = fs::read_link(format!("/proc/{}/fd/0", self.pid)) else { return false };
+        input.to_string_lossy().starts_with("pipe:") && fs::read_link("/proc/self/fd/0").ok() != Some(input)
+    }
+}
+
+impl fmt::Display for Process {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} (pid {})", self.name, self.pid)
     }
 }
 

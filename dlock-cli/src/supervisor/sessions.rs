@@ -53,6 +53,8 @@ struct Session {
 #[derive(Debug, Default)]
 pub(super) struct Sessions {
     sessions: BTreeMap<i32, Session>,
+    /// The sessions that have left the job, each with its number of empty looks.
+    escaped: BTreeMap<i32, u8>,
     /// Whether the job has got a terminating signal. No session leaves it after that.
     are_kept: bool,
 }
@@ -84,6 +86,7 @@ impl Sessions {
 
     /// Returns whether the session is a wrapper's, and notes that it still has a process.
     pub(super) fn confirm(&mut self, session: i32) -> bool {
+        self.escaped.entry(session).and_modify(|empty_looks| *empty_looks = 0);
         self.sessions.get_mut(&session).map(|session| session.empty_looks = 0).is_some()
     }
 
@@ -115,11 +118,14 @@ impl Sessions {
             session.keepers.retain(Keeper::is_present);
         }
         self.sessions.retain(|_, session| session.empty_looks <= EMPTY_LOOKS);
+        self.escaped.values_mut().for_each(|empty_looks| *empty_looks += 1);
+        self.escaped.retain(|_, empty_looks| *empty_looks <= EMPTY_LOOKS);
         if self.abandoned().is_some() && is_signalled() {
             self.keep_all();
         }
         while let Some(id) = self.abandoned() {
             self.sessions.remove(&id);
+            self.escaped.insert(id, 1);
             // A wrapper that the command has left behind is a daemon too.
             for inner in self.sessions.values_mut().filter(|session| session.outer == Some(id)) {
                 inner.keepers.retain(|keeper| keeper.role == Role::Nested);
@@ -148,9 +154,18 @@ impl Sessions {
         self.sessions.keys().copied().filter_map(Pid::from_raw).collect()
     }
 
+    /// The leaders of the sessions that have left the job, and had a process at the last look.
+    pub(super) fn escaped(&self) -> Vec<Pid> {
+        self.escaped
+            .iter()
+            .filter(|(_, empty_looks)| **empty_looks == 0)
+            .filter_map(|(id, _)| Pid::from_raw(*id))
+            .collect()
+    }
+
     /// The sessions of a job that is about to be killed.
     pub(super) fn kept(leaders: &[Pid]) -> Self {
         let sessions = leaders.iter().map(|leader| (leader.as_raw_pid(), Session::default())).collect();
-        Self { sessions, are_kept: true }
+        Self { sessions, are_kept: true, ..Self::default() }
     }
 }

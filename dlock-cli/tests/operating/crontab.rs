@@ -146,6 +146,7 @@ fn doubtful_line_gets_a_warning_with_its_number() {
         ("@daily su app -c '/usr/bin/flock /var/lock/dumps ./import'", 1, "`dlock run KEY"),
         ("@daily (flock 9 && ./dump) 9>/var/lock/dumps", 1, "`dlock run KEY"),
         ("@daily su app -c 'cd /a && ./work >log 2>&1 &'", 1, "line 1: the command of su ends in &"),
+        ("@daily runuser app -c './work &'", 1, "line 1: the command of runuser ends in &"),
         ("# nothing", 0, "has no job"),
     ] {
         let (found, warnings) = accepted(crontab);
@@ -161,6 +162,7 @@ fn doubtful_line_gets_a_warning_with_its_number() {
     only_job("@daily /a | grep -q ok");
     only_job("@daily su app -c './work 2>&1' && su app -c 'setsid ./daemon &'");
     only_job("# dlock: everywhere\n@daily flock /var/lock/a /a");
+    only_job("@daily /usr/sbin/runuser -u app -- sh -c './work &'");
     only_job("@daily /count-flock >/var/log/flock");
 }
 
@@ -212,6 +214,7 @@ fn wrong_or_ambiguous_line_is_refused_with_its_number_and_without_its_command() 
         ("0 1~5 * * * hunter2", 2, "would disagree"),
         ("@every 5m hunter2", 2, "@hourly"),
         ("0 3 * * * root hunter2", 2, "does not switch users"),
+        ("@daily nobody hunter2", 2, "write `/usr/sbin/runuser -u nobody -- sh -c 'COMMAND'`"),
         ("@daily\tnobody\thunter2", 2, "write `su -s /bin/sh nobody -c 'COMMAND'`"),
         ("@daily hunter2 \\\n", 2, "continued lines"),
         ("# a\r@daily hunter2\r# b", 2, "carriage return"),

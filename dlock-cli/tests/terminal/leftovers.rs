@@ -43,7 +43,7 @@ fn finish<'a>(store: &TestStore, terminal: Terminal, servers: &[&'a str]) -> Vec
     survivors
 }
 
-fn is_running(process: Pid) -> bool {
+pub(crate) fn is_running(process: Pid) -> bool {
     fs::read_to_string(format!("/proc/{process}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
 }
 
@@ -52,12 +52,12 @@ fn touch(store: &TestStore, name: &str) {
 }
 
 /// A loop of the shell that also ends with the test's folder.
-fn until(name: &str) -> String {
+pub(crate) fn until(name: &str) -> String {
     format!("until [ -s {name} -o ! -e job ]; do sleep 0.05; done")
 }
 
 /// Lets a nested command ask the supervisor, which then has seen the present processes.
-const LOOK: &str = "setsid -w $DLOCK run look -- true";
+pub(crate) const LOOK: &str = "setsid -w $DLOCK run look -- true";
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Then {

@@ -5,6 +5,7 @@ mod beside_flock;
 mod cases;
 #[path = "../common/mod.rs"]
 mod common;
+mod escaped;
 mod job;
 mod leftovers;
 mod newcomer;

@@ -13,7 +13,7 @@ use dlocks::internal::{End, spawn_reporting, union};
 use dlocks::{Job, Locks, SpawnedJob};
 use futures_util::FutureExt;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Once};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
@@ -136,10 +136,18 @@ impl Replica {
         let tags_output = self.tags_output;
         let read = present.clone();
         let recorded = job.clone();
+        let escape_warning = Arc::new(Once::new());
         let work = move |held| {
             let job = locked(&read).clone();
-            let mut run =
-                Run { job, locks: locks.clone(), store: store.clone(), held, tags_output, signals: runs.join() };
+            let mut run = Run {
+                job,
+                locks: locks.clone(),
+                store: store.clone(),
+                held,
+                tags_output,
+                escape_warning: escape_warning.clone(),
+                signals: runs.join(),
+            };
             if !run.job.options.may_overlap {
                 return async move { run.carry_out().await }.boxed();
             }

@@ -5,13 +5,13 @@ use crate::cli::StoreArgs;
 use crate::crontab::CronJob;
 use crate::environment::{self, Holding};
 use crate::exit::{Failure, LOST, SIGNAL};
-use crate::supervisor::{Fate, Leases, Leash, Output, Settings, Step, SupervisedCommand};
+use crate::supervisor::{Escaped, Fate, Leases, Leash, Output, Settings, Step, SupervisedCommand};
 use crate::{messages, text};
 use dlocks::__private::record_result;
 use dlocks::internal::{End, next_time};
 use dlocks::{Held, Job, Locks, LostCause, Moment};
 use std::ffi::{OsStr, OsString};
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::{Duration, SystemTime};
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::task::JoinSet;
@@ -45,6 +45,8 @@ pub(super) struct Run {
     /// With `overlap`, this lock is released when the run starts.
     pub(super) held: Held,
     pub(super) tags_output: bool,
+    /// Shared by all runs of the entry.
+    pub(super) escape_warning: Arc<Once>,
     /// A shutdown waits until this receiver of [`Runs`] is dropped.
     pub(super) signals: watch::Receiver<Option<i32>>,
 }
@@ -133,6 +135,7 @@ impl Run {
                 Step::Ended(fate) => break fate,
             }
         };
+        self.warn_in_background(std::mem::take(&mut leash.command.escaped));
         match fate {
             Fate::Lost(cause) => Err(lost(cause.unwrap_or(LostCause::Expired))),
             Fate::TimedOut => Ok(Outcome::TimedOut),
@@ -140,6 +143,18 @@ impl Run {
             Fate::NotExecuted(status) if status > SIGNAL => Err(shut_down()),
             Fate::Finished(status) | Fate::NotExecuted(status) => Ok(Outcome::Status(status)),
         }
+    }
+
+    fn warn_in_background(&self, escaped: Escaped) {
+        let job = self.job.clone();
+        let once = self.escape_warning.clone();
+        tokio::spawn(async move {
+            if !once.is_completed()
+                && let Some(warning) = escaped.warning().await
+            {
+                once.call_once(|| log(&job, &warning));
+            }
+        });
     }
 
     async fn start(&self, output: Output) -> Result<Leash, Failure> {

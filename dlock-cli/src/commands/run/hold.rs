@@ -5,7 +5,7 @@ use crate::cli::StoreArgs;
 use crate::environment::Holding;
 use crate::exit::{self, Failure, LOST};
 use crate::signals::Signals;
-use crate::supervisor::{Fate, Leases, Leash, Settings, Step, SupervisedCommand};
+use crate::supervisor::{Escaped, Fate, Leases, Leash, Settings, Step, SupervisedCommand};
 use crate::{environment, messages, text};
 use dlocks::{JobGuard, LockGuard, Locks, LostCause, Moment};
 use std::time::Duration;
@@ -52,6 +52,7 @@ pub(super) struct Hold<'a> {
     pub(super) store: &'a StoreArgs,
     pub(super) plan: &'a Plan,
     pub(super) may_have_started: bool,
+    pub(super) escaped: &'a mut Escaped,
 }
 
 pub(super) struct Outcome {
@@ -91,7 +92,9 @@ impl Hold<'_> {
         let command = SupervisedCommand::start(&self.plan.command, &variables, deadline, taken.settings, lock_keeper)?;
         self.may_have_started = true;
         let mut leash = Leash::new(command, leases, taken.settings, deadline);
-        let (status, has_started) = match self.pass_signals_on(&mut leash, signals).await? {
+        let fate = self.pass_signals_on(&mut leash, signals).await?;
+        *self.escaped = std::mem::take(&mut leash.command.escaped);
+        let (status, has_started) = match fate {
             Fate::Finished(status) => (status, true),
             Fate::NotExecuted(status) => (status, false),
             Fate::TimedOut => return Err(self.failure(Some(LostCause::MaxHold), leash.valid_until())),

@@ -9,7 +9,8 @@ mod taking;
 use crate::cli::{RunArgs, StoreArgs};
 use crate::exit::{self, Failure};
 use crate::signals::{CLEAN_UP_TIMEOUT, Signals};
-use crate::{store, supervisor};
+use crate::supervisor::{self, Escaped};
+use crate::{messages, store};
 use ending::Ending;
 use hold::Hold;
 use plan::Plan;
@@ -27,15 +28,25 @@ pub(crate) async fn run(
     supervisor::check_system()?;
     supervisor::reap_orphans()?;
     let plan = Plan::new(store, args)?;
-    let status = run_under_lock(store, &plan, due, signals).await;
+    let mut escaped = Escaped::default();
+    let status = run_under_lock(store, &plan, due, signals, &mut escaped).await;
     // The caller closes the store without this limit, so that a request in doubt is withdrawn when the store is back.
     if status.as_ref().is_err_and(|failure| !failure.is_in_doubt) {
         let _ = tokio::time::timeout(CLEAN_UP_TIMEOUT, store::close(store)).await;
     }
+    if let Some(warning) = escaped.warning().await {
+        messages::queue(&warning);
+    }
     status.map(ExitCode::from)
 }
 
-async fn run_under_lock(store: &StoreArgs, plan: &Plan, due: SystemTime, signals: &mut Signals) -> Result<u8, Failure> {
+async fn run_under_lock(
+    store: &StoreArgs,
+    plan: &Plan,
+    due: SystemTime,
+    signals: &mut Signals,
+    escaped: &mut Escaped,
+) -> Result<u8, Failure> {
     let mut taken = match signals.unless_signalled(taking::take(store, plan, due)).await {
         Ok(taken) => match taken? {
             ControlFlow::Continue(taken) => taken,
@@ -43,7 +54,7 @@ async fn run_under_lock(store: &StoreArgs, plan: &Plan, due: SystemTime, signals
         },
         Err(number) => return Ok(exit::of_signal(number)),
     };
-    let mut hold = Hold { taken: &taken, store, plan, may_have_started: false };
+    let mut hold = Hold { taken: &taken, store, plan, may_have_started: false, escaped };
     let outcome = hold.run_command(signals).await;
     let has_started = outcome.as_ref().map_or(hold.may_have_started, |outcome| outcome.has_started);
     let recorded = match taken.job.take() {

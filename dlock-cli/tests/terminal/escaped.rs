@@ -1,0 +1,141 @@
+//! `dlock` warns about work that outlives the command of `su`, but not about daemons. With `runuser -u`, such work
+//! stays under the lock.
+
+use crate::common::{Replica, TestStore};
+use crate::leftovers::{LOOK, is_running, until};
+use crate::wrappers::{Wrapper, four_at_once, open_to_all, pid, read, require};
+use dlock_fixtures::needed;
+use rustix::process::{Signal, kill_process};
+use std::fs::{self, File};
+
+const WARNING: &str = "running without the lock";
+
+/// One of two workers fails, so the script exits without waiting for the other.
+const IMPORT: &str = "set -e; false & first=$!; sleep 100 & echo $! >left; wait $first; wait";
+
+/// A job that runs `work` in bash as another user. The work starts once the supervisor has seen the session.
+fn under_su(store: &TestStore, work: &str) -> String {
+    fs::write(store.path("work"), format!("echo >began; {}\n{work}", until("seen"))).unwrap();
+    format!("({}; {LOOK}; echo >seen) & {}", until("began"), Wrapper::Su.around("bash work"))
+}
+
+fn under_runuser(store: &TestStore, work: &str) -> String {
+    fs::write(store.path("work"), work).unwrap();
+    format!("{} -u nobody -- sh -c 'bash work'", needed("runuser"))
+}
+
+/// Returns the exit status and the messages. A pipe would stay open for as long as a leftover process runs.
+fn run(store: &TestStore, options: &[&str], job: &str) -> (Option<i32>, String) {
+    fs::write(store.path("job"), job).unwrap();
+    let log = File::create(store.path("log")).unwrap();
+    let mut dlock = store.detached(&[&["run"], options, &["k", "--", "sh", "job"]].concat());
+    dlock.env("DLOCK", env!("CARGO_BIN_EXE_dlock")).current_dir(store.folder.path());
+    (dlock.stdout(log.try_clone().unwrap()).stderr(log).status().unwrap().code(), read(store, "log"))
+}
+
+#[track_caller]
+fn kill_survivor(store: &TestStore) {
+    let left = pid(store, "left");
+    assert!(is_running(left));
+    kill_process(left, Signal::KILL).unwrap();
+}
+
+#[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs root; use `cargo xtask test`")]
+fn worker_of_a_failed_script_is_reported_once_after_the_release() {
+    let store = &open_to_all(TestStore::local());
+    let (status, log) = run(store, &["--verbose"], &under_su(store, IMPORT));
+    kill_survivor(store);
+    assert_eq!((status, log.matches(WARNING).count()), (Some(1), 1), "{log}");
+    let (_, after_release) = log.split_once("dlock: released the lock").unwrap();
+    for part in [&format!("\"sleep\" (pid {})", pid(store, "left")), "`wait`", "`setsid -f`", "runuser -u USER --"] {
+        assert!(after_release.contains(part), "{part}: {log}");
+    }
+}
+
+/// Like `xz`, `sort` handles SIGHUP. It can't finish, because nothing reads its output.
+#[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs root; use `cargo xtask test`")]
+fn unfinished_filter_is_reported_although_it_handles_sighup() {
+    let store = &open_to_all(TestStore::local());
+    let work = "mkfifo full; seq 300000 | tee >(echo $BASHPID >left; exec sort 3<>full >&3) >/dev/null";
+    let (status, log) = run(store, &[], &under_su(store, work));
+    let is_visible = fs::read_link(format!("/proc/{}/fd/0", pid(store, "left"))).is_ok();
+    kill_survivor(store);
+    if !is_visible {
+        dlock_fixtures::lacks("the capability CAP_SYS_PTRACE");
+    }
+    assert_eq!(status, Some(0), "{log}");
+    assert!(log.contains(&format!("{WARNING}: \"sort\" (pid {});", pid(store, "left"))), "{log}");
+}
+
+#[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs root; use `cargo xtask test`")]
+fn runuser_keeps_workers_and_filters_under_the_lock() {
+    require(&[Wrapper::Runuser]);
+    let store = &open_to_all(TestStore::local());
+    let (status, log) = run(store, &["--linger", "100ms"], &under_runuser(store, IMPORT));
+    assert!(status == Some(1) && !is_running(pid(store, "left")) && !log.contains(WARNING), "{log}");
+
+    let job = under_runuser(store, "echo all | tee >(sleep 0.5; cat >dump) >/dev/null");
+    assert_eq!(run(store, &[], &job), (Some(0), String::new()));
+    assert_eq!(read(store, "dump"), "all\n");
+
+    fs::remove_file(store.path("left")).unwrap();
+    let job = under_runuser(store, "setsid -f sh -c 'echo $$ >left; exec sleep 100'");
+    assert_eq!(run(store, &[], &job), (Some(0), String::new()));
+    kill_survivor(store);
+}
+
+#[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs root; use `cargo xtask test`")]
+fn server_under_nohup_survives_without_a_warning_in_twenty_runs() {
+    for _ in 0..20 {
+        let store = &open_to_all(TestStore::local());
+        let job = format!("exec {}", Wrapper::Su.around("nohup sleep 100 & echo $! >left"));
+        let (status, log) = run(store, &[], &job);
+        kill_survivor(store);
+        assert_eq!(status, Some(0), "{log}");
+        assert_eq!(log, "", "[delay] nohup has started late, or the warning is wrong");
+    }
+}
+
+#[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs root; use `cargo xtask test`")]
+fn other_daemons_get_no_warning() {
+    require(&[Wrapper::Su]);
+    let starts = [
+        "setsid -f sh -c 'echo $$ >left; exec sleep 100'",
+        "cd . && nohup sh -c 'echo $$ >left; exec sleep 100' &",
+        "mkfifo idle; sh -c 'trap : HUP; echo $$ >left; read line <idle' &",
+    ];
+    four_at_once(starts, |start| {
+        let store = &open_to_all(TestStore::local());
+        let result = run(store, &[], &under_su(store, &format!("{start}\n{}", until("left"))));
+        kill_survivor(store);
+        assert_eq!(result, (Some(0), String::new()));
+    });
+}
+
+#[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs root; use `cargo xtask test`")]
+fn process_that_ends_within_a_moment_gets_no_warning() {
+    let store = &open_to_all(TestStore::local());
+    let (status, log) = run(store, &[], &under_su(store, "sleep 0.05 &"));
+    assert_eq!(status, Some(0), "{log}");
+    assert_eq!(log, "", "[delay] the process has ended late, or the warning is wrong");
+}
+
+#[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs root; use `cargo xtask test`")]
+fn cron_warns_once_per_entry() {
+    let store = &open_to_all(TestStore::local());
+    let step = Wrapper::Su.around("while [ -e only.log ]; do sleep 1; done & sleep 0.3");
+    let crontab = ["a", "b"].map(|name| format!("# dlock: name={name}\n* * * * * * * {step}\n")).concat();
+    let replica = Replica::start(store, "only", &crontab);
+    replica.wait_for("cron/a: warning: su ");
+    replica.wait_for("cron/b: warning: su ");
+    replica.wait_for_count("cron/a: succeeded", replica.log().matches("cron/a: succeeded").count() + 2);
+    let log = replica.stop();
+    assert_eq!(log.matches(WARNING).count(), 2, "{log}");
+}
