@@ -6,6 +6,17 @@ use dlocks::Ticket;
 /// A command gets a line in its environment for each lock, and announces a wait in the name of each.
 const MOST_KEYS: usize = 256;
 
+/// The library's own error would advise a Rust method.
+pub(crate) fn parse_ticket(text: &str) -> Result<Ticket, String> {
+    let cause = match text.parse() {
+        Ok(ticket) => return Ok(ticket),
+        Err(_) if text.trim().is_empty() => "the ticket is empty",
+        Err(_) if text.trim().starts_with("dlock1.") => "the ticket is damaged or cut off",
+        Err(_) => "this is not a ticket",
+    };
+    Err(format!("{cause}; pass the text that `dlock acquire` printed, which begins with dlock1"))
+}
+
 pub(crate) fn refuse_ticket(key: &str) -> Result<(), Failure> {
     if !Ticket::is_meant_by(key) {
         return Ok(());

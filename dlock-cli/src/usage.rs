@@ -61,16 +61,7 @@ fn hint(error: &Error) -> Option<String> {
     let is_run = error.get(ContextKind::Usage).is_some_and(|usage| usage.to_string().contains("dlock run"));
     let is_acquire = error.get(ContextKind::Usage).is_some_and(|usage| usage.to_string().contains("dlock acquire"));
     match error.kind() {
-        ErrorKind::MissingRequiredArgument | ErrorKind::UnknownArgument if is_acquire => {
-            let option =
-                typed(error, ContextKind::InvalidArg).filter(|typed| typed.starts_with('-') && !may_be_secret(typed));
-            let unknown = option.map(|option| format!("`dlock acquire` has no option {}; ", text::printable(option)));
-            Some(format!(
-                "{}write `dlock acquire KEY --for DURATION`, with --try, --wait, --label or --json, or with --any and \
-                 several keys; its lock is always exclusive; to hold a lock for one command, {RUN_FORMS}",
-                unknown.unwrap_or_default()
-            ))
-        }
+        ErrorKind::MissingRequiredArgument | ErrorKind::UnknownArgument if is_acquire => Some(acquire_hint(error)),
         ErrorKind::MissingRequiredArgument if format!("{:?}", error.get(ContextKind::InvalidArg)).contains("--") => {
             None
         }
@@ -91,6 +82,28 @@ const SCHEDULE_HINT: &str = "the shell splits a schedule without quotes, and rep
                              it in quotes, as in --once-per '0 3 * * *'";
 const URL_HINT: &str = "an argument looks like a URL; name the store with --url URL, or with DLOCK_URL";
 const RUN_FORMS: &str = "write `dlock run [OPTIONS] KEY -- COMMAND…` or `dlock run [OPTIONS] KEY -c 'COMMAND LINE'`";
+
+fn acquire_hint(error: &Error) -> String {
+    match error.get(ContextKind::InvalidArg) {
+        Some(ContextValue::Strings(missing)) => {
+            let cause = match &missing[..] {
+                [only] if only.starts_with("--for") => "--for is missing",
+                [_] => "the key is missing",
+                _ => "the key and --for are missing",
+            };
+            format!("{cause}; write `dlock acquire KEY --for DURATION` to hold the lock that long, such as 30m")
+        }
+        Some(ContextValue::String(typed)) if typed.starts_with('-') && !may_be_secret(typed) => format!(
+            "`dlock acquire` has no option {}; it takes --for, --try, --wait, --any, --label and --json, and its lock \
+             is always exclusive",
+            text::printable(typed)
+        ),
+        Some(ContextValue::String(typed)) if typed.contains("://") => URL_HINT.to_owned(),
+        _ => "`dlock acquire` takes one key, or several with --any; write `dlock acquire KEY --for DURATION`, or use \
+              `dlock run` to run a command"
+            .to_owned(),
+    }
+}
 
 fn subcommand_hint(typed: &str) -> Option<String> {
     let advice = match typed {

@@ -135,8 +135,8 @@ pub(super) async fn connect(store: &StoreArgs, ttl: Option<Duration>, label: Opt
 }
 
 fn read(ticket: &str) -> Result<Ticket, Failure> {
-    let hint = "`dlock break KEY` takes a lock away without a ticket";
-    ticket.parse().map_err(|error| Failure::new(USAGE, format!("{error}; {hint}")))
+    let hint = "`dlock break KEY` frees a lock without its ticket";
+    keys::parse_ticket(ticket).map_err(|error| Failure::new(USAGE, format!("{error}; {hint}")))
 }
 
 fn check_time(time: Duration) -> Result<(), Failure> {

@@ -90,6 +90,29 @@ fn acquire_that_is_stopped_or_cannot_print_leaves_nothing(store: TestStore) {
 }
 
 #[test]
+fn mistake_with_a_ticket_gets_a_short_message_that_leads_with_its_cause() {
+    let store = TestStore::local();
+    for (arguments, cause) in [
+        (&["acquire", "deploy"][..], "--for is missing"),
+        (&["acquire", "--any", "a", "b"], "--for is missing"),
+        (&["acquire", "--for", "1m"], "the key is missing"),
+        (&["acquire"], "the key and --for are missing"),
+        (&["acquire", "a", "b", "--for", "1m"], "`dlock acquire` takes one key"),
+        (&["acquire", "deploy", "--shared"], "`dlock acquire` has no option --shared"),
+        (&["release", "deploy"], "this is not a ticket"),
+        (&["renew", "deploy", "--for", "1m"], "this is not a ticket"),
+        (&["release", " "], "the ticket is empty"),
+        (&["run", r#"{"ticket":"dlock1.k.17.0123456789abcdef0123456789abcdef"}"#, "-c", "true"], "this is not a"),
+    ] {
+        let output = store.output(arguments);
+        let message = stderr(&output);
+        assert_eq!(output.status.code(), Some(64), "{message}");
+        assert!(message.starts_with(&format!("dlock: {cause}")), "{arguments:?}: {message}");
+        assert!(message.len() < 180 && !message.contains("into_ticket"), "{message}");
+    }
+}
+
+#[test]
 fn wrong_arguments_get_a_hint() {
     let store = TestStore::local();
     for (arguments, hint) in [

@@ -38,6 +38,16 @@ fn help_has_examples_and_stores_and_no_internal_subcommand() {
 }
 
 #[test]
+fn version_identifies_the_release() {
+    for option in ["--version", "-V"] {
+        let (_, text) = printed(&TestStore::local(), &[option]);
+        let version = text.lines().next().unwrap().strip_prefix("dlock ").unwrap();
+        assert_eq!(version, env!("CARGO_PKG_VERSION"));
+        assert_ne!(version, "0.1.0", "this version stands for the first nine releases");
+    }
+}
+
+#[test]
 fn short_help_of_run_fits_a_screen_and_begins_with_examples() {
     let (code, text) = printed(&TestStore::local(), &["run", "-h"]);
     assert_eq!(code, Some(0));

@@ -157,7 +157,7 @@ impl Plan {
 impl Target {
     fn new(args: &RunArgs) -> Result<Self, Failure> {
         if let Some(ticket) = args.ticket() {
-            let ticket = ticket.parse().map_err(Failure::usage)?;
+            let ticket = keys::parse_ticket(ticket).map_err(|message| Failure::new(USAGE, message))?;
             check_for_ticket(args)?;
             return Ok(Self::Ticket(ticket));
         }
