@@ -85,13 +85,13 @@ pub(crate) enum Command {
     #[command(override_usage = help::RUN_USAGE, before_help = help::RUN_EXAMPLES)]
     #[command(after_help = help::RUN_SEE_MORE, after_long_help = help::run())]
     Run(Box<RunArgs>),
-    /// Run a crontab on every replica, and each of its lines on one of them
+    /// Run a crontab across replicas, each entry on one replica
     #[command(after_help = help::CRON)]
     Cron(CronArgs),
-    /// Take a lock for several steps of a pipeline, and print its ticket
+    /// Acquire a lock for a pipeline and print its ticket
     #[command(after_help = help::TICKETS)]
     Acquire(AcquireArgs),
-    /// Keep the lock of a ticket for a new time
+    /// Set a new expiry time for a ticket
     #[command(after_help = help::TICKETS)]
     Renew {
         /// The text that `dlock acquire` has printed
@@ -99,11 +99,11 @@ pub(crate) enum Command {
         /// How long the lock stays held from now, up to 24h
         #[arg(long = "for", alias = "ttl", value_parser = duration, value_name = "DURATION")]
         time: Duration,
-        /// How long to keep trying if the store is down [default: 30s]
+        /// How long to retry if the store is down [default: 30s]
         #[arg(short, long, alias = "timeout", value_parser = duration, value_name = "DURATION")]
         wait: Option<Duration>,
     },
-    /// Stop the steps under a ticket, and release its lock
+    /// Stop a ticket's running steps and release its lock
     #[command(after_help = help::TICKETS)]
     Release {
         /// The text that `dlock acquire` has printed
@@ -113,7 +113,7 @@ pub(crate) enum Command {
         #[arg(short, long, alias = "timeout", value_parser = duration, value_name = "DURATION")]
         wait: Option<Duration>,
     },
-    /// List all locks that have a holder or a waiter
+    /// List locks that have holders or waiters
     Ls {
         /// List only locks whose key starts with this prefix
         #[arg(default_value = "", value_name = "PREFIX", id = "begin")]
@@ -122,7 +122,7 @@ pub(crate) enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Show how each job went, and when it runs next
+    /// Show each job's last result and next run
     Jobs {
         /// Show only jobs whose key starts with this prefix, and the last runs of the job with exactly this key
         #[arg(default_value = "", value_name = "PREFIX", id = "begin")]
@@ -131,24 +131,32 @@ pub(crate) enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Let a job start no run on any machine; a run in progress finishes
+    /// Pause a job on all machines
+    ///
+    /// No new run starts, but a run in progress finishes.
     Pause(PauseArgs),
-    /// End the pause of a job; the times in the pause are not made up for
+    /// Resume a paused job
+    ///
+    /// Runs that were scheduled during the pause are skipped.
     Resume {
         /// The job's key
         key: String,
     },
-    /// Give new attempts to a job whose present period or id has no success
+    /// Retry a job's failed or missed run
+    ///
+    /// Resets the attempts of the current period, and of each --once-for id, unless it has succeeded.
     Retry {
         /// The job's key
         key: String,
     },
-    /// Forget all runs of a job, so that it is neither done nor overdue
+    /// Delete a job's run history
+    ///
+    /// Afterwards, the job is neither done nor overdue.
     Forget {
         /// The job's key
         key: String,
     },
-    /// Show who holds a lock and who waits for it
+    /// Show a lock's holders and waiters
     Show {
         /// The lock's key
         key: String,
@@ -159,7 +167,9 @@ pub(crate) enum Command {
         #[arg(short, long, conflicts_with = "json")]
         quiet: bool,
     },
-    /// Take a lock away from its holder; the holder may keep working until its next renewal fails
+    /// Force-release a lock
+    ///
+    /// The holder may keep working until its next renewal fails.
     Break {
         /// The lock's key
         key: String,
@@ -173,30 +183,37 @@ pub(crate) enum Command {
         #[arg(long)]
         force: bool,
     },
-    /// Print the jobs and the scopes of programs that wait for each other in a cycle
+    /// List deadlocks between commands or scopes
     #[command(after_help = "Exit status: 0 no deadlock, 1 at least one")]
     Deadlocks {
         /// Print JSON, one cycle per line
         #[arg(long)]
         json: bool,
     },
-    /// Check two stores, and print the steps that move all locks from one to the other while clients keep running
+    /// Migrate to another store without downtime
+    ///
+    /// Checks both stores, and prints the steps to follow.
     #[command(after_help = help::MOVE)]
     Move(MoveArgs),
-    /// Serve the state of all locks to Prometheus
+    /// Serve lock and job metrics for Prometheus
     #[command(after_help = help::EXPORTER)]
     Exporter(ExporterArgs),
-    /// Create or update the table that the store needs for locks; safe to run more than once
+    /// Create or update the store's lock table
+    ///
+    /// It is safe to run this more than once.
     Init,
-    /// Check in a few seconds whether the store is fit for locks
-    #[command(after_help = "Exit status: 0 fit, 1 a setting is risky, 69 the store is down, 78 not fit")]
+    /// Check that a store is configured safely
+    ///
+    /// Takes a few seconds.
+    #[command(after_help = "Exit status: 0 safe, 1 a setting is risky, 69 the store is down, 78 unusable")]
     Doctor {
         /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Run the conformance tests against a live store; takes about a minute, and strains the store; `dlock doctor` is
-    /// the quick test
+    /// Run conformance tests on a live store (heavy load)
+    ///
+    /// Takes about a minute. For a quick test, use `dlock doctor`.
     Check {
         /// Run only tests whose name contains this text; those of notes:: and jobs:: leave data behind, and run only
         /// if named
@@ -206,7 +223,7 @@ pub(crate) enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Measure the speed of locks on a live store; strains the store
+    /// Benchmark locks on a live store (heavy load)
     #[command(after_help = help::BENCH)]
     Bench {
         /// Measure for only a few seconds
@@ -216,12 +233,12 @@ pub(crate) enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Print the completion script for a shell
+    /// Generate a shell completion script
     Completions {
         /// The shell
         shell: Shell,
     },
-    /// Write the manual pages into a folder
+    /// Generate man pages
     Manual {
         /// The folder, for example /usr/local/share/man/man1
         folder: PathBuf,
@@ -233,10 +250,13 @@ pub(crate) enum Command {
 pub(crate) struct CronArgs {
     /// The crontab, or - for standard input
     pub(crate) file: PathBuf,
-    /// Run nothing, and print each job's key, time zone and next time; needs no store
+    /// Validate the file, and print each job's key, time zone and next scheduled time; runs nothing and needs no store
     #[arg(long)]
     pub(crate) check: bool,
-    /// Begin each line of a command's output with its job's key
+    /// Prefix each line of a command's output with its job's key
+    ///
+    /// A line appears once it is complete. A final line without a newline gets one, and a line over 64 KiB is split.
+    /// The key is repeated after a carriage return, so that a progress bar does not overwrite it.
     #[arg(long)]
     pub(crate) tag_output: bool,
 }
@@ -265,7 +285,7 @@ pub(crate) struct MoveArgs {
     /// Make the switch to the new store's fencing tokens; run this between the two rollouts
     #[arg(long)]
     pub(crate) switch: bool,
-    /// With --switch: allow a second token_offset for the old store, because this move is that of another program
+    /// With --switch: allow a second token_offset for the old store, because you are migrating a different application
     #[arg(long, requires = "switch")]
     pub(crate) separate: bool,
     /// With --switch: like --separate, and also make the switch while running holders use only the old store
@@ -289,10 +309,10 @@ pub(crate) struct ExporterArgs {
     /// Count all keys that begin with this text as one group; may be repeated
     #[arg(long, value_name = "BEGINNING")]
     pub(crate) group: Vec<String>,
-    /// How many further groups the exporter may form; the remaining keys are in the group `*`
+    /// The maximum number of automatic groups; the remaining keys are in the group `*`
     #[arg(long, value_name = "N", default_value_t = 100)]
     pub(crate) max_groups: u16,
-    /// Name the keys and holders of the longest holds and waits that have lasted this long
+    /// Report the key and client of the oldest holders and waiters, once they have held or waited this long
     #[arg(long, value_parser = duration, value_name = "DURATION", default_value = "1m")]
     pub(crate) name_after: Duration,
 }
@@ -322,8 +342,8 @@ pub(crate) struct AcquireArgs {
 pub(crate) struct RunArgs {
     #[command(flatten)]
     pub(crate) limit: WaitArgs,
-    /// The exit status if another client holds the lock; if N is 0, `dlock` reports that, or a job that is done, only
-    /// if it looks wrong
+    /// The exit status if another client holds the lock; with 0, `dlock` also skips a busy lock or a finished job
+    /// silently, unless something looks wrong
     #[arg(
         short = 'E',
         long,
@@ -350,7 +370,7 @@ pub(crate) struct RunArgs {
     /// With --at-least: exit when CMD does, and let the store keep the lock; on ZooKeeper, `dlock` still waits
     #[arg(long, requires = "at_least", conflicts_with_all = ["shared", "permits"])]
     pub(crate) exit_early: bool,
-    /// With --at-least: release the lock at once if CMD fails, so that another machine can try
+    /// With --at-least: release the lock immediately if CMD fails, so that another machine can try
     #[arg(long, requires = "at_least")]
     pub(crate) release_on_failure: bool,
     /// Hold the lock for at most this long; shortly before the limit, CMD gets SIGTERM, and then SIGKILL (see --grace)
@@ -394,7 +414,7 @@ pub(crate) struct RunArgs {
 
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct WaitArgs {
-    /// Give up at once if another client holds the lock
+    /// Give up immediately if another client holds the lock
     #[arg(short = 'n', long = "try", aliases = ["nonblock", "nonblocking", "nb"], conflicts_with = "wait")]
     pub(crate) try_once: bool,
     /// How long to wait for the lock, including during store outages, for example 30s or 5m [default: wait
@@ -415,8 +435,8 @@ const NOT_FOR_JOBS: [&str; 7] = ["shared", "permits", "at_least", "exit_early", 
 #[derive(Args, Debug)]
 #[command(next_help_heading = "Jobs", group = ArgGroup::new("recorded"))]
 pub(crate) struct JobArgs {
-    /// Run CMD unless it has succeeded since the last time of a cron schedule such as '0 3 * * *'; or in this hour,
-    /// day, week, month or year; or in this period of a DURATION
+    /// Run CMD unless it has succeeded in the current period; PERIOD is hour, day, week, month, year, a duration such
+    /// as 15m, or a cron expression such as '0 3 * * *', whose periods start at its scheduled times
     #[arg(long, group = "recorded", conflicts_with_all = NOT_FOR_JOBS, value_name = "PERIOD")]
     pub(crate) once_per: Option<Period>,
     /// Run CMD unless it has succeeded for this id, such as a version
@@ -439,7 +459,7 @@ pub(crate) struct JobArgs {
     /// limit]
     #[arg(long, requires = "recorded", conflicts_with = "history", value_parser = attempts, value_name = "N")]
     pub(crate) attempts: Option<u32>,
-    /// Run CMD even if this run is done, paused or has no attempt left; `dlock` still waits for the lock
+    /// Run CMD even if this run is done, paused or has no attempts left; `dlock` still waits for the lock
     #[arg(long, requires = "recorded")]
     pub(crate) force: bool,
     /// End CMD if it takes much longer than its earlier successes; --max-hold stays the upper limit

@@ -17,20 +17,20 @@ Examples:
   export DLOCK_URL=redis://locks.internal:6379
   dlock run deploy -- ./deploy                  a second caller waits its turn
   dlock run --once-per day report -c ./report   once a day, on any machine
-  dlock --prefix shop cron ./crontab            each line on one of the replicas
+  dlock --prefix shop cron ./crontab            each entry on one replica
 
 Commands:
   run                          run a command while holding a lock
   acquire, renew, release      hold a lock across the steps of a pipeline
-  ls, show, break, deadlocks   see locks, or take one from its holder
-  cron                         run a crontab on a fleet
-  jobs, forget                 see how each job went, or forget its runs
-  pause, resume, retry         steer a job on all machines
+  ls, show, break, deadlocks   inspect locks, or force-release one
+  cron                         run a crontab across replicas
+  jobs, forget                 show or delete a job's run history
+  pause, resume, retry         control a job on all machines
   exporter                     serve metrics to Prometheus
   init, doctor, check, bench   set up and test a store
-  move, completions, manual    change the store; files for a shell and for man
+  move, completions, manual    migrate a store; generate completions, man pages
 
-`dlock COMMAND -h` has the options, and `dlock --help` stores and exit codes.
+See `dlock COMMAND -h` for options, `dlock --help` for stores and exit codes.
 ";
 
 const EXAMPLES: &str = "\
@@ -55,7 +55,7 @@ Examples:
 
 /// The options that `dlock run -h` shows, by their ids. Each text fits beside its option in 80 columns.
 const USUAL_RUN_OPTIONS: [(&str, &str); 9] = [
-    ("try_once", "Give up at once if another client holds the lock"),
+    ("try_once", "Give up immediately if the lock is held"),
     ("wait", "Give up after this long, such as 30s or 5m"),
     ("once_per", "Succeed once per hour, day or '0 3 * * *'"),
     ("time_zone", "The time zone of --once-per [default: local]"),
@@ -82,17 +82,23 @@ More examples:
 
 const RUN: &str = "\
 Processes:
-  The job is CMD and every process that it starts, except daemons that call
-  setsid. What su, runuser, sudo or script runs stays in the job, but what that
-  command leaves in their session when it returns is a daemon. dlock keeps the
-  lock until the whole job has ended. If the lock is lost, the job gets
-  SIGTERM, and SIGKILL after --grace.
-  A `dlock run` inside the job gets the locks of that job at once.
+  The lock covers CMD and every process that it starts, except daemons that
+  call setsid. dlock keeps the lock until all these processes have ended. If
+  the lock is lost, they get SIGTERM, and SIGKILL after --grace. A nested
+  `dlock run` reuses the locks of the outer one without waiting.
+
+Other users:
+  As root, use /usr/sbin/runuser -u USER -- sh -c 'COMMAND', and start any
+  daemon with setsid -f. Without runuser, use su -s /bin/sh USER -c 'COMMAND'.
+  But when COMMAND exits normally, its background processes then continue
+  without the lock, so end it with `wait`. The same applies to runuser -c,
+  script, and sudo at a terminal.
 
 Signals:
-  dlock passes TERM, INT, HUP, QUIT, USR1 and USR2 on to CMD. If CMD then ends
-  with the status 128+N, the rest of the job gets SIGTERM at once. Ctrl-C works
-  as it does without dlock. Ctrl-Z does not suspend a job that holds the lock.
+  dlock forwards TERM, INT, HUP, QUIT, USR1 and USR2 to CMD. If a terminating
+  signal N then ends CMD (status 128+N), its remaining processes get SIGTERM
+  immediately. Ctrl-C works as it does without dlock. Ctrl-Z does not suspend
+  a command that holds the lock.
 
 Environment of CMD:
   DLOCK_KEY          the lock's key; with --all, the first one
@@ -112,9 +118,9 @@ Exit status:
   0-255  the exit status of CMD; 128+N if signal N ended it
   64     wrong usage, key, TTL or crontab
   69     the store is down, or can't serve requests now
-  70     a check failed, jobs were in a deadlock, or something unexpected
+  70     a check failed, commands deadlocked, or an unexpected error occurred
   75     others hold the lock (`run` returns --skip-code instead)
-  76     the lock was lost while CMD ran, or a ticket is used up
+  76     the lock was lost while CMD ran, or the ticket is no longer valid
   77     the job has no --attempts left, or a job with --once-for is paused
   78     the store is not set up: its URL, credentials, permissions or table
   126    CMD can't be executed
@@ -129,12 +135,12 @@ Options in a comment above a line:
   # dlock: everywhere    run it on each replica, as log rotation needs
   # dlock: name=report   its key is cron/report, even if its command changes
   # dlock: attempts=3    start it up to 3 times for each scheduled time
-  # dlock: overlap       start each time, even if earlier runs still work
-  # dlock: late=10m      skip a time that can't start within 10 minutes
+  # dlock: overlap       start a run even if earlier runs are still going
+  # dlock: late=10m      skip a run that can't start within 10 minutes
   # dlock: timeout=1h    end a run and its processes after an hour, as a failure
 
 Signals:
-  At SIGTERM, dlock starts no further run, and waits for the present ones. A
+  At SIGTERM, dlock starts no new runs, and waits for the current ones. A
   second signal ends them, and another replica runs them again. dlock reloads
   the file when it changes, and at SIGUSR2.";
 
@@ -146,11 +152,11 @@ Examples:
   dlock release \"$TICKET\"
 
 Tickets:
-  No process stays to hold the lock. `dlock run TICKET` keeps the ticket while
-  its step runs, and ends the step if the lock is lost. With a ticket that is
-  used up, `run`, `renew` and `release` exit with 76. If the store is down,
-  they try for 30s. ZooKeeper has no tickets. Neither has Consul with
-  consul_lock=true.";
+  A ticket holds the lock without a running process. `dlock run TICKET` renews
+  the ticket while its step runs, and stops the step if the lock is lost. If
+  the ticket has expired or was already released or adopted, `run`, `renew` and
+  `release` exit with 76. If the store is down, they retry for 30s. ZooKeeper,
+  and Consul with consul_lock=true, don't support tickets.";
 
 pub(crate) const MOVE: &str = "\
 Examples:
@@ -180,7 +186,7 @@ Groups:
   word that has a digit: the group of invoices/42 is invoices/*.
 
 Security:
-  The page shows keys and the labels of holders, and has no login and no TLS.";
+  The page shows keys and holders' labels, and has no authentication or TLS.";
 
 pub(crate) const BENCH: &str = "\
 Load:

@@ -48,6 +48,6 @@ pub(crate) fn check(keys: &[String], is_list: bool) -> Result<(), Failure> {
 pub(crate) fn explain_pattern(prefix: &str) {
     if let Some((beginning, _)) = prefix.split_once(['*', '?', '%']) {
         let advice = if beginning.is_empty() { "leave it out".to_owned() } else { format!("write {beginning:?}") };
-        print_message(&format!("{prefix:?} counts as the beginning of a key, and not as a pattern; {advice}"));
+        print_message(&format!("{prefix:?} is treated as a key prefix, and not as a pattern; {advice}"));
     }
 }

@@ -113,7 +113,7 @@ fn subcommand_hint(typed: &str) -> Option<String> {
         "status" | "info" | "inspect" | "get" | "who" => "`dlock show KEY` shows one lock, and `dlock ls` lists all",
         "list" | "ps" | "locks" => "`dlock ls` lists all locks",
         "lock" | "exec" | "hold" | "with" => RUN_FORMS,
-        "history" | "runs" | "log" => "`dlock jobs` shows how each job went, and `dlock jobs KEY` its last runs",
+        "history" | "runs" | "log" => "`dlock jobs` shows each job's last result, and `dlock jobs KEY` its last runs",
         "suspend" | "disable" | "stop" => "`dlock pause KEY` keeps a job from running",
         "unpause" | "enable" => "`dlock resume KEY` ends the pause of a job",
         "rerun" | "trigger" => "`dlock retry KEY` repeats a failed run, and `dlock run --force` any run",

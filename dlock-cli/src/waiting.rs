@@ -93,10 +93,10 @@ impl<'a> Wanted<'a> {
         let is_over = self.store.context.wait_until.is_some_and(|until| until <= self.locks.clock().now());
         let within = match self.limit.wait {
             Some(limit) if is_over => format!(" within {}", text::duration(limit)),
-            _ => " before the job's next time".to_owned(),
+            _ => " before the job's next scheduled time".to_owned(),
         };
         let Some(seen) = self.look().await else {
-            let message = format!("could not get {}{within}, and the store did not answer at the end", self.name());
+            let message = format!("could not get {}{within}, and the store did not respond at the end", self.name());
             return Err(Failure { is_in_doubt: true, ..Failure::new(UNAVAILABLE, message) });
         };
         let seen = seen?;
@@ -151,7 +151,7 @@ impl<'a> Wanted<'a> {
             let held = self.holders(&seen).map_or_else(String::new, |holders| format!(", {holders}"));
             let is_own = seen.iter().flat_map(|info| &info.holders).any(|holder| environment::is_from(&holder.id));
             let hint = if is_own {
-                "; that holder has started this command, which is not a part of its job (setsid?)"
+                "; that holder has started this command, which has left its process tree (setsid?)"
             } else {
                 ""
             };

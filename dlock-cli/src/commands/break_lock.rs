@@ -50,7 +50,7 @@ fn choose(info: &LockInfo, holder: Option<String>, token: Option<FencingToken>) 
             let key = info.key.as_str();
             Err(Failure::new(
                 HELD_BY_OTHERS,
-                format!("no such holder: {key:?} is free or held by another; `dlock show` names the holders"),
+                format!("no such holder: {key:?} is free or held by another; `dlock show` lists the holders"),
             ))
         }
         several => {

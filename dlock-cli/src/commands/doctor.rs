@@ -36,9 +36,9 @@ pub(crate) async fn doctor(store: &StoreArgs, json: bool) -> Result<ExitCode, Fa
         Some(failure) => ("unfit", "locks don't work on this store", failure.code),
         None if worst == Some(Severity::Warning) => ("risky", "locks work, but see the warnings", RISKY),
         None if worst == Some(Severity::Unknown) => {
-            ("fit", "this store is fit for locks, except perhaps for what is unknown", 0)
+            ("fit", "this store is suitable for locks, but some settings could not be checked", 0)
         }
-        None => ("fit", "this store is fit for locks", 0),
+        None => ("fit", "this store is suitable for locks", 0),
     };
     let Diagnosis { version, findings, .. } = &examination.diagnosis;
     if json {
@@ -78,7 +78,7 @@ pub(super) async fn examine(store: &StoreArgs, url: &StoreUrl) -> Examination {
     examination.is_connected = true;
     let limit = Config::op_timeout_of(url).unwrap_or(dlocks::LocksBuilder::OP_TIMEOUT);
     let (settings, locked) = tokio::join!(timeout(limit, locks.backend().diagnose()), lock_once(&locks));
-    let settings = settings.map_err(|_| "the store did not answer".to_owned());
+    let settings = settings.map_err(|_| "the store did not respond".to_owned());
     let settings = settings.and_then(|read| read.map_err(|error| error.chain()));
     let version = settings.as_ref().ok().and_then(|settings| settings.version.clone());
     let server = version.as_deref().unwrap_or(locks.backend().name());
@@ -95,7 +95,7 @@ pub(super) async fn examine(store: &StoreArgs, url: &StoreUrl) -> Examination {
         {
             let message = format!(
                 "locks have moved from or to this store with token_offset={offset}, which this URL lacks, so \
-                 resources may refuse its tokens; if your program took part, use the URL of the move's last step"
+                 resources may reject its tokens; if your program took part, use the URL of the move's last step"
             );
             examination.diagnosis.warn("move", message);
         }

@@ -134,7 +134,7 @@ fn remark(job: &JobHistory, has_replica: bool) -> Option<String> {
     if running(job).is_some() {
         None
     } else if is_only_started && status(job).state == JobState::Done {
-        Some("its last time has started, and has no result yet".to_owned())
+        Some("its most recent run has started, and has no result yet".to_owned())
     } else {
         Some(format!("not running: {}", why_not_running(job, has_replica)))
     }
@@ -142,38 +142,44 @@ fn remark(job: &JobHistory, has_replica: bool) -> Option<String> {
 
 fn why_not_running(job: &JobHistory, has_replica: bool) -> String {
     let JobStatus { state, scheduled_at, is_polled } = status(job);
-    let time = scheduled_at.map_or_else(|| "its last time".to_owned(), text::time);
+    let time = scheduled_at.map_or_else(|| "its last scheduled time".to_owned(), text::time);
     match state {
-        JobState::Retired => "it is retired, because its line has left the crontab".to_owned(),
+        JobState::Retired => "it is retired, because its entry was removed from the crontab".to_owned(),
         _ if job.pause.is_some() => "it is paused; `dlock resume` ends that".to_owned(),
         JobState::OnDemand => "it has no schedule, and runs only when it is called".to_owned(),
         JobState::Done if open_failure(job).is_some() => {
-            format!("{time} has started, and a line with overlap starts each time only once")
+            format!("the run for {time} has started, and an entry with overlap never repeats a run")
         }
         JobState::Done => format!("the work for {time} is done"),
-        JobState::NotDue => "it waits for the first time of its schedule".to_owned(),
-        JobState::Covered => format!("a pause has covered {time}; `dlock retry` runs it"),
+        JobState::NotDue => "it waits for its first scheduled time".to_owned(),
+        JobState::Covered => format!("it was paused at the scheduled time {time}; `dlock retry` runs it"),
         JobState::Due if has_replica && job.missed_at.is_some() => format!(
-            "{time} is late, although a replica runs; it may wait for an earlier line, or late= may forbid it, which \
-             `dlock retry` lifts; the replica's log has the reason"
+            "the run for {time} is late, although a replica is up; it may be waiting for an earlier entry, or be \
+             past its late= deadline, which `dlock retry` overrides; the replica's log has the reason"
         ),
         JobState::Due if has_replica => {
-            format!("{time} is due, and a replica runs; if the time is late, earlier late lines go first")
+            format!("the run for {time} is due, and a replica is up; if the run is late, earlier late entries go first")
         }
         JobState::Unfinished if has_replica => {
-            format!("{time} waits for an earlier late line, or has no attempt left; `dlock retry` gives new attempts")
+            format!(
+                "the run for {time} waits for an earlier late entry, or has no attempts left; `dlock retry` gives \
+                 new attempts"
+            )
         }
         JobState::Due if is_polled && job.missed_at.is_some() && is_line(job) => {
-            format!("no replica has started {time}; check that one runs, or if late= forbids it, use `dlock retry`")
+            format!(
+                "no replica has started the run for {time}; check that one is up, or if the late= deadline has \
+                 passed, use `dlock retry`"
+            )
         }
         JobState::Due if is_polled && job.missed_at.is_some() => {
-            format!("no replica has started {time}; check that one runs, and read its log")
+            format!("no replica has started the run for {time}; check that one is up, and read its log")
         }
-        JobState::Due if is_polled => format!("{time} is due, and waits for a replica"),
+        JobState::Due if is_polled => format!("the run for {time} is due, and waits for a replica"),
         JobState::Unfinished if is_polled => {
-            format!("{time} has no attempt left, or no replica runs; `dlock retry` gives new attempts")
+            format!("the run for {time} has no attempts left, or no replica is up; `dlock retry` gives new attempts")
         }
-        JobState::Due | JobState::Unfinished => format!("{time} has no success, and waits for a call"),
+        JobState::Due | JobState::Unfinished => format!("the run for {time} has not succeeded, and waits for a call"),
         JobState::Backoff(until) => format!("the next attempt, if one is left, starts at {}", text::time(until)),
         JobState::OutOfAttempts(used) => {
             format!("attempt {used} for {time} has not succeeded; if that was the last, `dlock retry` gives new ones")

@@ -30,6 +30,9 @@ fn write_page(command: &Command, folder: &Path) -> io::Result<()> {
     man.render_title(&mut page)?;
     man.render_name_section(&mut page)?;
     man.render_synopsis_section(&mut page)?;
+    if command.get_long_about().is_some() {
+        man.render_description_section(&mut page)?;
+    }
     man.render_options_section(&mut page)?;
     if command.has_subcommands() {
         man.render_subcommands_section(&mut page)?;

@@ -155,7 +155,7 @@ async fn check(plan: &StoreMove, store: &StoreArgs, args: &MoveArgs, [old, new]:
 
      dlock {prefix}move --switch {old} {new}
 
-3. Roll out this URL, and keep its token_offset for good. To roll back, use the URL of step 1.
+3. Roll out this URL, and keep its token_offset permanently. To roll back, use the URL of step 1.
 
      DLOCK_URL={new}
 {secrets}"
@@ -239,7 +239,7 @@ async fn hold(guard: LockGuard) -> Result<(), Failure> {
     );
     tokio::select! {
         cause = guard.lost() => {
-            Err(Failure::new(LOST, format!("the switch was lost, because {cause}; run this command again at once")))
+            Err(Failure::new(LOST, format!("the switch was lost, because {cause}; run this command again immediately")))
         }
         stopped = super::stop_signal() => Ok(stopped.and(Ok(guard.release().await))??),
     }

@@ -22,7 +22,7 @@ pub(crate) async fn pause(store: &StoreArgs, args: &PauseArgs) -> Result<ExitCod
     if let Ok(history) = job.history().await
         && let Some(run) = jobs::running(&history)
     {
-        text::print(&format!("the run by {:?} goes on; `dlock break` ends it\n", run.label))?;
+        text::print(&format!("the run by {:?} continues; `dlock break` ends it\n", run.label))?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -31,7 +31,7 @@ pub(crate) async fn resume(store: &StoreArgs, key: &str) -> Result<ExitCode, Fai
     let locks = store::connect_existing(store, print_message).await?;
     let job = locks.job(key);
     if job.resume().await? {
-        text::print(&format!("resumed the job {key:?}; the times in its pause are not made up for\n"))?;
+        text::print(&format!("resumed the job {key:?}; runs missed during the pause are skipped\n"))?;
     } else if is_unknown(&job.history().await?) {
         let advice = jobs::suggestion(&locks, key).await.unwrap_or_else(|| "`dlock jobs` lists the jobs".to_owned());
         return Err(Failure::new(USAGE, format!("the job {key:?} is unknown; {advice}")));
@@ -49,14 +49,14 @@ pub(crate) async fn retry(store: &StoreArgs, key: &str) -> Result<ExitCode, Fail
     if !with_suggestion(job.retry().await, &locks, key).await? {
         let advice = match status.state {
             JobState::Retired => {
-                "is retired, so no replica would run it; if its line has changed, retry the new key that `dlock jobs` \
-                 shows, or else run the command by hand"
+                "is retired, so no replica would run it; if its entry has changed, retry the new key that `dlock \
+                 jobs` shows, or else run the command by hand"
             }
             _ if open_failure(&history).is_some() => {
-                "has overlap, which starts each time only once; run the line's command by hand"
+                "has overlap, so it never repeats a run; run the entry's command by hand"
             }
-            _ if jobs::is_line(&history) => "has no failed time to retry; run the line's command by hand",
-            JobState::NotDue => "waits for the first time of its schedule; `dlock run --force` runs its command now",
+            _ if jobs::is_line(&history) => "has no failed run to retry; run the entry's command by hand",
+            JobState::NotDue => "waits for its first scheduled time; `dlock run --force` runs its command now",
             _ => "has no failed period or id to retry; `dlock run --force` runs it anyway",
         };
         return Err(Failure::new(HELD_BY_OTHERS, format!("the job {key:?} {advice}")));
@@ -65,17 +65,17 @@ pub(crate) async fn retry(store: &StoreArgs, key: &str) -> Result<ExitCode, Fail
     let what_follows = if history.pause.is_some() {
         "none starts during its pause"
     } else if jobs::running(&history).is_some() {
-        "none starts while its present run lasts"
+        "none starts until its current run ends"
     } else if status.state == JobState::OnDemand {
         "call it again, unless a running service has spawned it"
     } else if !status.is_polled {
         "no replica waits for them, so call it again, for example with `dlock run`"
     } else if jobs::has_living_replica(&locks, &history).await {
-        "a replica starts it within a minute, unless it must wait for a late line with an earlier time"
+        "a replica starts it within a minute, unless it must wait for a late entry that was scheduled earlier"
     } else if jobs::is_line(&history) {
-        "check that a replica runs, which then starts it after the late lines with earlier times"
+        "check that a replica runs, which then starts it after the late entries that were scheduled earlier"
     } else if history.missed_at.is_some() {
-        "it has missed a time, so check that a replica runs, which then starts it within a minute"
+        "it has missed a scheduled run, so check that a replica runs, which then starts it within a minute"
     } else {
         "a running service uses them within a minute"
     };

@@ -44,7 +44,7 @@ fn without_ticket(error: dlocks::Error, key: &str, time: Duration) -> Failure {
         let time = text::duration(time);
         let key = text::quoted(key);
         message += &format!(
-            "; the lock may stay held for {time}: if `dlock show {key}` names this ticket, free it with `dlock break \
+            "; the lock may stay held for {time}: if `dlock show {key}` lists this ticket, free it with `dlock break \
              {key}`"
         );
     }
@@ -61,8 +61,7 @@ async fn take(store: &StoreArgs, locks: &Locks, args: &AcquireArgs) -> Result<Lo
     wanted.take_own().await?;
     if wanted.parts.is_empty() {
         let message = format!(
-            "could not get {name}: held by the job that this command is a part of; get the ticket first, and use \
-             `dlock run TICKET`"
+            "could not get {name}: held by an outer `dlock run`; get the ticket first, and use `dlock run TICKET`"
         );
         return Err(Failure::new(HELD_BY_OTHERS, message));
     }
@@ -79,7 +78,7 @@ pub(crate) async fn renew(store: &StoreArgs, ticket: &str, time: Duration) -> Re
     let granted = store::retry(store, || locks.renew_ticket_beside_steps(&ticket, time)).await?;
     if granted != time {
         messages::queue(&format!(
-            "the ticket stays for {}, which is the shortest time of a renewal",
+            "the ticket expires in {}, which is the minimum for a renewal",
             text::duration(granted)
         ));
     }

@@ -137,13 +137,13 @@ impl Machine {
         };
         match (is_account, is_program(first)) {
             (true, false) => {
-                return Err(format!("{first:?} is an account and no program, as in /etc/crontab; {advice}"));
+                return Err(format!("{first:?} is a user account and not a program, as in /etc/crontab; {advice}"));
             }
             (true, true) if is_program(second) => {
                 warnings.push(format!("{first:?} runs as a program; if it is meant as a user: {advice}"));
             }
             (false, false) if second.starts_with(['/', '(']) || is_program(second) => {
-                warnings.push(format!("{first:?} is no program on this machine; if it is a user: {advice}"));
+                warnings.push(format!("{first:?} is not a program on this machine; if it is a user: {advice}"));
             }
             _ => {}
         }

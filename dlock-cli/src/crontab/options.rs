@@ -75,7 +75,8 @@ impl Heading {
                 None if word == "overlap" => std::mem::replace(&mut options.may_overlap, true),
                 _ => {
                     return Err(format!(
-                        "{} is no option; write name=NAME, attempts=N, late=10m, timeout=1h30m, overlap or everywhere",
+                        "{} is not an option; write name=NAME, attempts=N, late=10m, timeout=1h30m, overlap or \
+                         everywhere",
                         shown(word)
                     ));
                 }
@@ -85,7 +86,8 @@ impl Heading {
             }
         }
         if options.may_overlap && options.attempts.is_some() {
-            return Err("overlap conflicts with attempts, because it starts each time only once; remove one".to_owned());
+            return Err("overlap conflicts with attempts, because it starts each scheduled run only once; remove one"
+                .to_owned());
         }
         Ok(())
     }
@@ -115,7 +117,10 @@ fn duration(option: &str, value: &str, shortest: Duration) -> Result<Duration, S
 
 fn checked_name(name: &str) -> Result<String, String> {
     if name.is_empty() || name.len() > LONGEST_NAME || !name.chars().all(is_in_name) {
-        return Err(format!("{} is no name; use 1 to {LONGEST_NAME} letters, digits and - _ . / :", shown(name)));
+        return Err(format!(
+            "{} is not a valid name; use 1 to {LONGEST_NAME} letters, digits and - _ . / :",
+            shown(name)
+        ));
     }
     match name.strip_prefix(KEYS) {
         Some(rest) => Err(format!("dlock puts {KEYS} before the name; write name={rest}")),

@@ -45,8 +45,8 @@ pub(super) fn warn_of_background_in_session(command: &str, warnings: &mut Vec<St
 pub(super) fn warn_of_file_lock(command: &str, warnings: &mut Vec<String>) {
     if let Some(program) = find_program(command, &FILE_LOCKERS) {
         warnings.push(format!(
-            "{program} excludes only this machine's processes, but each run may land on another replica; to take \
-             turns with other lines, write `dlock run KEY -c 'COMMAND'` instead, and otherwise remove {program}"
+            "{program} excludes only this machine's processes, but each run may start on another replica; to exclude \
+             other entries, write `dlock run KEY -c 'COMMAND'` instead, and otherwise remove {program}"
         ));
     }
 }

@@ -72,7 +72,7 @@ impl Reader<'_> {
         }
         let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes).trim_ascii();
         if bytes.contains(&b'\r') {
-            return Err("a carriage return stands within the line; end each line with LF or CRLF".to_owned());
+            return Err("the line contains a carriage return; end each line with LF or CRLF".to_owned());
         }
         // Like cron, dlock passes any bytes on to the shell. Latin-1 has a character for each byte.
         let text = str::from_utf8(bytes).map_or_else(|_| bytes.iter().copied().map(char::from).collect(), Cow::from);
@@ -162,7 +162,7 @@ impl Reader<'_> {
             Times::Start => (format!("{KEYS}{name}@reboot"), Vec::new()),
             Times::Schedule(schedule) => (format!("{KEYS}{name}"), vec![schedule]),
             Times::Never => {
-                warnings.push("the line is skipped, because its month never has its day".to_owned());
+                warnings.push("the entry is skipped, because that day never occurs in that month".to_owned());
                 return Ok(());
             }
         };

@@ -63,8 +63,8 @@ fn nickname(word: &str) -> Result<Option<[&'static str; 6]>, String> {
         "@yearly" | "@annually" => ["0", "0", "0", "1", "1", "*"],
         _ => {
             return Err(format!(
-                "{} is no schedule; write @hourly, @daily, @weekly, @monthly, @yearly, @reboot, or five fields such \
-                 as `*/5 * * * *`",
+                "{} is not a schedule; write @hourly, @daily, @weekly, @monthly, @yearly, @reboot, or five fields \
+                 such as `*/5 * * * *`",
                 shown(word)
             ));
         }
@@ -101,11 +101,11 @@ fn split(line: &str) -> Result<([String; 6], &str), String> {
     let count = fields.len();
     let fields = fields.try_into().map_err(|_| match first_word(rest).0.chars().find(|c| !c.is_ascii_graphic()) {
         Some(c) if count < 5 => {
-            format!("the character U+{:04X} stands among the time fields; use plain ASCII", u32::from(c))
+            format!("the time fields contain the character U+{:04X}; use plain ASCII", u32::from(c))
         }
-        None if count == 0 => format!("this is no job, variable or comment; {FORM}"),
+        None if count == 0 => format!("this is not an entry, a variable or a comment; {FORM}"),
         None if count < 5 => {
-            format!("the {} is missing, or is no number, range or list; {FORM}", FIELDS[count + 1].0)
+            format!("the {} is missing, or is not a number, range or list; {FORM}", FIELDS[count + 1].0)
         }
         _ => format!("the line has more than seven time fields; {FORM}"),
     })?;

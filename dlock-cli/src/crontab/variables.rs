@@ -77,7 +77,7 @@ pub(super) fn check(name: &str, value: &str, is_after_job: bool, warnings: &mut 
             ));
         }
         MAIL => warnings.push("dlock sends no mail; `dlock jobs` and `dlock exporter` report failures".to_owned()),
-        "RANDOM_DELAY" => warnings.push("RANDOM_DELAY has no effect; each job starts at its time".to_owned()),
+        "RANDOM_DELAY" => warnings.push("RANDOM_DELAY has no effect; each job starts at its scheduled time".to_owned()),
         _ if value.contains(&format!("${name}")) || value.contains(&format!("${{{name}}}")) => {
             warnings.push(format!("as in cron, ${name} is not expanded here; write the whole value"));
         }

@@ -26,7 +26,7 @@ pub(crate) async fn read_ahead(store: &StoreArgs) -> Result<(), Failure> {
     }
     let own = store.clone();
     let read = tokio::task::spawn_blocking(move || GIVEN.get_or_init(|| read_url(&own)));
-    let too_late = "the URL file could not be read within the time limit; if it is a pipe, start its writer";
+    let too_late = "the URL file could not be read before the timeout; if it is a pipe, start its writer";
     Clock::system().timeout_at(read_by(store), read).await.map(drop).ok_or_else(|| Failure::new(CONFIG, too_late))
 }
 
@@ -51,7 +51,8 @@ pub(crate) fn given_url(store: &StoreArgs) -> Result<Option<StoreUrl>, Failure> 
             }
             if store.prefix.as_deref().zip(url.param("prefix")).is_some_and(|(option, parameter)| option != parameter) {
                 print_message(
-                    "warning: --prefix and the URL's parameter prefix differ, and --prefix counts; remove one",
+                    "warning: --prefix and the URL's parameter prefix differ, and --prefix takes precedence; remove \
+                     one",
                 );
             }
         });
@@ -71,7 +72,7 @@ fn read_url(store: &StoreArgs) -> dlocks::Result<Option<StoreUrl>> {
     let is_option = has_url_option(store);
     if let Some(path) = &store.url_file {
         if is_option {
-            print_message("warning: both --url and --url-file are given, and --url-file counts; remove one");
+            print_message("warning: both --url and --url-file are given, and --url-file takes precedence; remove one");
         }
         return registry.parse_file(path).map(Some);
     }
@@ -86,7 +87,9 @@ fn read_url(store: &StoreArgs) -> dlocks::Result<Option<StoreUrl>> {
         (Some(url), file) => {
             let url = registry.parse(url)?;
             if file.is_some_and(|file| registry.parse_file(file).ok().as_ref() != Some(&url)) {
-                print_message("warning: DLOCK_URL and DLOCK_URL_FILE differ, and DLOCK_URL counts; unset one");
+                print_message(
+                    "warning: DLOCK_URL and DLOCK_URL_FILE differ, and DLOCK_URL takes precedence; unset one",
+                );
             }
             Ok(Some(url))
         }

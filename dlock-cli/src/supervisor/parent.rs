@@ -311,7 +311,9 @@ impl SupervisedCommand {
             if let Some(refusals) = job.take_refusals()
                 && !std::mem::replace(&mut self.has_reported_other_user, true)
             {
-                messages::queue(&format!("the supervisor process is gone, so dlock waits for the job; {refusals}"));
+                messages::queue(&format!(
+                    "the supervisor process is gone, so dlock waits for the command's processes; {refusals}"
+                ));
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }

@@ -71,7 +71,7 @@ fn play(mut store: TestStore, seconds: u64, periods: usize) -> [Vec<String>; 2] 
 
     let stopped = fleet.hold_next_run();
     fleet.replicas[stopped].signal(Signal::TERM);
-    fleet.replicas[stopped].wait_for("waiting for the present runs");
+    fleet.replicas[stopped].wait_for("waiting for the current runs");
     fs::write(fleet.store.path("go"), "").unwrap();
     assert_eq!(fleet.replicas[stopped].exit_code(), Some(0));
     assert!(!fleet.replicas[stopped].log().contains("interrupted"));

@@ -97,7 +97,7 @@ fn reload_lets_a_run_continue_and_keeps_the_old_file_after_an_error() {
     store.wait_for_entries("second", 1);
 
     fs::write(&replica.crontab, "\n0 0 3 * * * true\n").unwrap();
-    replica.wait_for("the earlier crontab stays in force");
+    replica.wait_for("the previous crontab stays in effect");
     replica.signal(Signal::USR2);
     replica.wait_for_count("line 2: six time fields", 2);
     store.wait_for_entries("second", store.entries("second").len() + 1);
@@ -139,11 +139,11 @@ fn run_never_overlaps_and_a_shutdown_waits_for_its_background_children() {
     let store = TestStore::local();
     let crontab = named("a", &format!("echo a starts >>$J; ({UNTIL_GO}; echo a ends >>$J) &"));
     let mut replica = Replica::start(&store, "r", &crontab);
-    replica.wait_for("cron/a: warning: this run has reached the job's next time");
-    replica.wait_for("is lost, because an earlier run still works; `# dlock: overlap`");
+    replica.wait_for("cron/a: warning: this run has reached the job's next scheduled time");
+    replica.wait_for("is skipped, because an earlier run is still in progress; `# dlock: overlap`");
     // Ctrl-C reaches the whole process group.
     kill_process_group(Pid::from_child(&replica.process), Signal::INT).unwrap();
-    replica.wait_for("waiting for the present runs (1)");
+    replica.wait_for("waiting for the current runs (1)");
     go(&store);
     assert_eq!(replica.exit_code(), Some(0));
     assert_eq!(store.entries("a"), ["starts", "ends"]);
@@ -158,7 +158,7 @@ fn command_that_a_shutdown_ends_is_interrupted_whatever_its_status() {
         let mut replica = Replica::start(&store, "r", &crontab);
         store.wait_for("a starts", SOON);
         replica.signal(Signal::TERM);
-        replica.wait_for("waiting for the present runs");
+        replica.wait_for("waiting for the current runs");
         if is_like_systemd {
             kill_process(children(Pid::from_child(&replica.process))[0], Signal::TERM).unwrap();
         } else {

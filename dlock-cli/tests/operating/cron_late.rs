@@ -103,7 +103,7 @@ fn line_waits_for_none_that_is_paused_failed_or_too_late() {
 fn line_waits_no_longer_than_the_distance_between_the_times() {
     let shop = Shop::after_downtime(&[("close", "0 0 2 * * * *", UNTIL_GO), ("open", "2 0 2 * * * *", "true")]);
     let replica = shop.start("a");
-    replica.wait_for("cron/open: warning: the job waits no longer for cron/close");
+    replica.wait_for("cron/open: warning: the job stops waiting for cron/close");
     replica.wait_for("cron/open: succeeded");
 }
 
@@ -112,7 +112,7 @@ fn line_waits_no_longer_than_the_distance_between_the_times() {
 fn line_does_not_wait_until_it_loses_its_own_time() {
     let shop = Shop::after_downtime(&[("close", "0 2 * * *", UNTIL_GO), ("open late=1h20s", "0 8 * * *", "true")]);
     let replica = shop.start("a");
-    replica.wait_for("because it would lose its own time");
+    replica.wait_for("because it would otherwise miss its own run");
     replica.wait_for("cron/open: succeeded");
 }
 
@@ -169,14 +169,14 @@ fn retry_refuses_the_key_of_a_mended_line_and_runs_its_new_key() {
 #[cfg_attr(not(feature = "__all-tests"), ignore = "needs libfaketime; use `cargo xtask test`")]
 fn operator_learns_that_a_late_line_may_wait_for_an_earlier_one() {
     let shop = Shop::after_downtime(&[("close", "0 2 * * *", UNTIL_GO), ("open", "30 2 * * *", "true")]);
-    assert!(shop.printed(&["jobs", "cron/open"]).contains("check that one runs"));
+    assert!(shop.printed(&["jobs", "cron/open"]).contains("check that one is up"));
     let replica = shop.start("a");
     replica.wait_for("waits for cron/close");
     wait_until("the replica shows", SOON, || shop.printed(&["ls"]).contains("cron/@replicas"));
     let shown = shop.printed(&["jobs", "cron/open"]);
-    assert!(shown.contains("may wait for an earlier line") && !shown.contains("check that"), "{shown}");
+    assert!(shown.contains("may be waiting for an earlier entry") && !shown.contains("check that"), "{shown}");
     let promise = shop.printed(&["retry", "cron/open"]);
-    assert!(promise.contains("unless it must wait for a late line") && !promise.contains("check that"), "{promise}");
+    assert!(promise.contains("unless it must wait for a late entry") && !promise.contains("check that"), "{promise}");
     assert_eq!(shop.ran(1), ["close"]);
     go(&shop.store);
     assert_eq!(shop.ran(2), ["close", "open"]);

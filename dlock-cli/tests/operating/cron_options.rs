@@ -14,7 +14,7 @@ fn shutdown_waits_for_overlapping_runs_and_their_results() {
     store.wait_for_entries("a", 3);
     assert!(shown(&store).contains("only started"), "{}", shown(&store));
     replica.signal(Signal::TERM);
-    replica.wait_for("waiting for the present runs");
+    replica.wait_for("waiting for the current runs");
     go(&store);
     assert_eq!(replica.exit_code(), Some(0));
     let mut starts = store.entries("a");
@@ -34,7 +34,7 @@ fn replica_with_too_many_overlapping_runs_leaves_the_times_to_others() {
     let store = TestStore::local();
     let crontab = named("a overlap", "echo $REPLICA $$ >>$J; exec sleep 600");
     let full = Replica::start(&store, "full", &crontab);
-    wait_until("the limit", 10 * SOON, || full.log().contains("because 100 of its earlier runs still work"));
+    wait_until("the limit", 10 * SOON, || full.log().contains("because 100 of its earlier runs are still in progress"));
     let other = Replica::start(&store, "other", &crontab);
     store.wait_for_entries("other", 5);
     assert_eq!(store.entries("full").len(), 100);

@@ -48,7 +48,7 @@ fn retry_does_not_repeat_a_failed_time() {
     let _replica = Replica::start(&store, "other", crontab);
     wait_until("the failure is recorded", SOON, || has_state(&store, "a", "failed"));
     expect(&store, "dlock --prefix shop retry cron/a", 75, "has overlap");
-    expect(&store, "dlock --prefix shop jobs cron/a", 0, "starts each time only once");
+    expect(&store, "dlock --prefix shop jobs cron/a", 0, "never repeats a run");
     assert_eq!(store.entries("a").len(), 1);
 }
 
@@ -76,7 +76,7 @@ fn run_that_a_shutdown_ends_shows_as_cancelled() {
     let mut replica = Replica::start(&store, "r", &named("a overlap", "echo a works >>$J; exec sleep 100"));
     store.wait_for_entries("a", 1);
     replica.signal(Signal::TERM);
-    replica.wait_for("waiting for the present runs");
+    replica.wait_for("waiting for the current runs");
     wait_until("the second signal counts", SOON, || {
         replica.signal(Signal::TERM);
         replica.log().contains("interrupted")

@@ -20,7 +20,7 @@ on_every!(store, step_keeps_its_ticket_and_ends_with_it, |store: TestStore| {
     let works = "while :; do echo first works >>$J; sleep 0.05; done";
     let step = start(&store, &format!("dlock --prefix ci run --ttl 9s --grace 1s $(cat t) -c 'trap : TERM; {works}'"));
     store.wait_for("works", SOON);
-    expect(&store, "dlock renew $(cat t) --for 1s", 0, "stays for 30s");
+    expect(&store, "dlock renew $(cat t) --for 1s", 0, "expires in 30s");
     expect(&store, "dlock release $(cat t) && dlock acquire ci/k --for 1m && echo second starts >>$J", 0, "dlock1.");
     let (code, text) = finish(step);
     assert!(code == Some(76) && text.contains("was lost"), "{text}");
@@ -90,7 +90,7 @@ fn ticket_of_the_longest_key_has_steps_and_can_be_shortened() {
         &store,
         &format!("T=$(dlock --prefix p acquire x{} --for 5m); echo $T >t; {steps}", "é".repeat(126)),
         0,
-        "stays for",
+        "expires in",
     );
     assert_eq!(expect(&store, "dlock renew $(cat t) --for 30s", 0, ""), "");
     expect(&store, "dlock release $(cat t) && dlock ls", 0, "no lock has");

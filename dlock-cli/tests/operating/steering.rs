@@ -63,7 +63,7 @@ fn operator_learns_why_a_job_is_not_running_and_what_a_retry_does() {
     let store = TestStore::local();
     expect(&store, &format!("{YEARLY} --attempts 1 -- false; dlock jobs k"), 0, "not running: attempt 1 for ");
     expect(&store, "dlock retry k", 0, "no replica waits for them, so call it again");
-    expect(&store, "dlock jobs k", 0, "has no success, and waits for a call");
+    expect(&store, "dlock jobs k", 0, "has not succeeded, and waits for a call");
     expect(&store, "dlock pause k && dlock jobs k", 0, "not running: it is paused");
     expect(&store, "dlock retry k", 0, "none starts during its pause");
     let during_the_run = expect(&store, &format!("dlock resume k && {YEARLY} -- dlock jobs k"), 0, "k: running");

@@ -80,6 +80,17 @@ fn short_help_fits_a_screen_and_names_every_subcommand() {
 }
 
 #[test]
+fn each_subcommand_has_one_line_and_keeps_its_caveat_in_its_own_help() {
+    let store = TestStore::local();
+    let (_, text) = printed(&store, &["--help"]);
+    let (list, _) = text.split_once("Commands:\n").unwrap().1.split_once("\n\n").unwrap();
+    assert!(list.lines().count() > 20 && list.lines().all(|line| !line.starts_with("   ")), "{list}");
+    assert_prints(&store, &["break", "--help"], 0, "may keep working");
+    assert_prints(&store, &["manual", "man"], 0, "");
+    assert!(std::fs::read_to_string(store.path("man/dlock-break.1")).unwrap().contains("may keep working"));
+}
+
+#[test]
 fn waiting_message_names_the_other_holder_and_not_the_waiter() {
     let store = TestStore::local();
     let mut holder = store.dlock(&["run", "--label", "other", "b", "-c", "echo holds >>$J; cat"]);

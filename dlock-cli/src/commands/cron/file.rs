@@ -53,7 +53,10 @@ impl File {
             (true, true) => self.known = read(&self.path).await,
             (true, false) => self.known = self.next_content().await,
             (false, true) => {
-                return Err(Failure::new(USAGE, format!("{} is no file, so it can't be read again", self.name())));
+                return Err(Failure::new(
+                    USAGE,
+                    format!("{} is not a regular file, so it can't be read again", self.name()),
+                ));
             }
             (false, false) => std::future::pending().await,
         }
@@ -89,7 +92,7 @@ impl File {
         let crontab = Crontab::parse(bytes, &Machine::this()).map_err(|refusals| {
             let mut lines: Vec<_> = refusals.iter().take(MOST_REFUSALS).map(placed).collect();
             lines.extend(
-                (refusals.len() > MOST_REFUSALS).then(|| format!("{} lines are refused in all", refusals.len())),
+                (refusals.len() > MOST_REFUSALS).then(|| format!("{} lines are invalid in total", refusals.len())),
             );
             Failure::new(USAGE, lines.join("\ndlock: "))
         })?;

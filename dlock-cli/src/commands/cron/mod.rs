@@ -49,7 +49,7 @@ pub(crate) async fn cron(store: &StoreArgs, args: &CronArgs, signals: &mut Signa
                 match read.and_then(|crontab| replica.load(crontab)) {
                     Ok(jobs) => messages::queue(&format!("reloaded {}, which has {jobs}", file.name())),
                     Err(failure) => {
-                        messages::queue(&format!("{}\nthe earlier crontab stays in force", failure.message))
+                        messages::queue(&format!("{}\nthe previous crontab stays in effect", failure.message))
                     }
                 }
             }
@@ -69,7 +69,7 @@ async fn start(store: &StoreArgs, args: &CronArgs) -> Result<(File, Replica), Fa
     };
     let prefix = store.prefix.as_deref().or(url.param("prefix")).unwrap_or_default();
     if prefix.is_empty() {
-        let message = "`dlock cron` needs a prefix, so that two applications with the same line don't take each \
+        let message = "`dlock cron` needs a prefix, so that two applications with the same entry don't take each \
                        other's runs; add --prefix APPLICATION, or prefix=APPLICATION to the URL";
         return Err(Failure::new(USAGE, message));
     }
@@ -104,7 +104,7 @@ async fn shut_down(replica: Replica, signals: &mut Signals) -> u8 {
     let runs = replica.runs();
     match runs.count() {
         0 => {}
-        count => messages::queue(&format!("waiting for the present runs ({count}); a second signal ends them")),
+        count => messages::queue(&format!("waiting for the current runs ({count}); a second signal ends them")),
     }
     let mut stopped = Box::pin(replica.stop());
     let mut deaf_until = tokio::time::Instant::now() + SAME_SIGNAL;

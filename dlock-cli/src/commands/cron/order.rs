@@ -38,7 +38,7 @@ impl Order {
         }
         let left = time_until(own.closes_at);
         if timeout(left - TIME_TO_START.min(left / 2), self.wait(line, own.scheduled_at)).await.is_err() {
-            log(line, "warning: the job waits no longer for earlier jobs, because it would lose its own time");
+            log(line, "warning: the job stops waiting for earlier jobs, because it would otherwise miss its own run");
         }
     }
 
@@ -47,7 +47,11 @@ impl Order {
         let (Some((first, _)), Some((_, last))) = (earlier.first(), earlier.last()) else { return };
         log(
             line,
-            &format!("the run for {} is late, and waits for {}, whose time came earlier", text::time(own), last.key),
+            &format!(
+                "the run for {} is late, and waits for {}, which was scheduled earlier",
+                text::time(own),
+                last.key
+            ),
         );
         let distance = |time: SystemTime| own.duration_since(time).unwrap_or_default();
         let end = Instant::now() + distance(*first);
@@ -55,7 +59,7 @@ impl Order {
         // behind a long one.
         for (time, peer) in &earlier {
             if !self.wait_for(peer, *time, distance(*time), end).await {
-                log(line, &format!("warning: the job waits no longer for {}, which has not finished", peer.key));
+                log(line, &format!("warning: the job stops waiting for {}, which has not finished", peer.key));
             }
         }
     }

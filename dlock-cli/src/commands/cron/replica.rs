@@ -196,8 +196,8 @@ impl Gate {
         let line = locked(&self.present).clone();
         if line.options.may_overlap && self.room.available_permits() == 0 {
             let message = format!(
-                "warning: this replica leaves {} to others, because {MOST_OVERLAPPING} of its earlier runs still \
-                 work; `# dlock: timeout=DURATION` ends runs that hang",
+                "warning: this replica leaves the run for {} to others, because {MOST_OVERLAPPING} of its earlier \
+                 runs are still in progress; `# dlock: timeout=DURATION` ends runs that hang",
                 text::time(time.scheduled_at)
             );
             log(&line, &message);

@@ -207,11 +207,14 @@ pub(super) fn log(job: &CronJob, message: &str) {
 
 /// Logs each later time that can't start while the run for `scheduled_at` holds the lock.
 async fn warn_of_blocked_times(job: Arc<CronJob>, scheduled_at: SystemTime) {
-    const ADVICE: &str = "`# dlock: overlap` starts each time anyway, and `# dlock: timeout=DURATION` ends a long run";
+    const ADVICE: &str = "`# dlock: overlap` lets runs overlap, and `# dlock: timeout=DURATION` ends a long run";
     let time_after = |time| job.schedules.iter().filter_map(|schedule| next_time(schedule, time).ok()).min();
     let Some(mut blocked) = time_after(scheduled_at) else { return };
     tokio::time::sleep(time_until(blocked)).await;
-    log(&job, &format!("warning: this run has reached the job's next time, which must wait for it; {ADVICE}"));
+    log(
+        &job,
+        &format!("warning: this run has reached the job's next scheduled time, so the next run must wait; {ADVICE}"),
+    );
     // If the clock has jumped ahead, the times in between get no message.
     while let Some(next) = time_after(blocked.max(SystemTime::now())) {
         let period = next.duration_since(blocked).unwrap_or_default();
@@ -219,7 +222,10 @@ async fn warn_of_blocked_times(job: Arc<CronJob>, scheduled_at: SystemTime) {
         tokio::time::sleep(time_until(lost_at)).await;
         log(
             &job,
-            &format!("warning: the time {} is lost, because an earlier run still works; {ADVICE}", text::time(blocked)),
+            &format!(
+                "warning: the run for {} is skipped, because an earlier run is still in progress; {ADVICE}",
+                text::time(blocked)
+            ),
         );
         blocked = next;
     }

@@ -226,7 +226,7 @@ fn check_for_ticket(args: &RunArgs) -> Result<(), Failure> {
     if args.ttl.is_some_and(|ttl| ttl > Ticket::STEP_TTL) {
         let longest = text::duration(Ticket::STEP_TTL);
         let message = format!(
-            "with a ticket, --ttl is at most {longest}; `dlock renew TICKET --for DURATION` gives the ticket more time"
+            "with a ticket, --ttl is at most {longest}; `dlock renew TICKET --for DURATION` extends the ticket"
         );
         return Err(Failure::new(USAGE, message));
     }

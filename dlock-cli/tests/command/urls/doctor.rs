@@ -105,7 +105,7 @@ fn mysql_replica_that_allows_writes_is_never_called_a_primary() {
     replica.sql("CREATE USER app@localhost; GRANT SELECT, INSERT, UPDATE ON dlock_locks TO app@localhost");
     replica.sql("SET GLOBAL innodb_flush_log_at_trx_commit = 1");
     let url = replica.url().replace("root@", "app@");
-    expect(user.dlock(&url, &["doctor"]), 0, &["unknown replica", "PROCESS", "what is unknown"]);
+    expect(user.dlock(&url, &["doctor"]), 0, &["unknown replica", "PROCESS", "could not be checked"]);
     replica.sql("GRANT PROCESS ON *.* TO app@localhost");
     expect(user.dlock(&url, &["doctor"]), 1, &["WARNING replica", "a replica that allows writes"]);
 }

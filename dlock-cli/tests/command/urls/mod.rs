@@ -82,11 +82,11 @@ fn url_comes_from_the_first_setting_and_conflicts_are_named() {
         dlock
     };
     expect(ran(&mut with_file()), 0, &["from-file.db"]);
-    expect(ran(with_file().env("DLOCK_URL", url("variable.db"))), 0, &["variable.db", "DLOCK_URL counts"]);
+    expect(ran(with_file().env("DLOCK_URL", url("variable.db"))), 0, &["variable.db", "DLOCK_URL takes precedence"]);
     expect(ran(with_file().args(["--url", &url("option.db")])), 0, &["option.db"]);
     let both = ["--url", &url("option.db"), "--url-file", &file];
-    expect(ran(with_file().args(both)), 0, &["from-file.db", "--url-file counts"]);
-    expect(user.dlock(&url("a.db?prefix=a"), &["--prefix", "b", "ls"]), 0, &["--prefix counts"]);
+    expect(ran(with_file().args(both)), 0, &["from-file.db", "--url-file takes precedence"]);
+    expect(user.dlock(&url("a.db?prefix=a"), &["--prefix", "b", "ls"]), 0, &["--prefix takes precedence"]);
     expect(user.dlock(&url("a.db"), &["--prefix", "b ", "ls"]), 0, &["white space"]);
 }
 
