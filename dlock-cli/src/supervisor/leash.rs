@@ -35,11 +35,11 @@ pub(crate) enum Step<T> {
     /// The command has exited with this status. The rest of the job may still run.
     Exited(u8),
     /// No process of the job is left.
-    Ended(Fate),
+    Ended(Termination),
 }
 
 #[derive(Clone, Copy)]
-pub(crate) enum Fate {
+pub(crate) enum Termination {
     /// The job has ended under its locks, and the command had this status.
     Finished(u8),
     /// The command was not executed. `dlock run` exits with this status.
@@ -80,7 +80,7 @@ impl Leash {
                 event = self.command.next_event() => match event? {
                     Event::Ready => self.command.proceed().await?,
                     Event::Exited(status) => return Ok(Step::Exited(status)),
-                    last => return Ok(Step::Ended(self.fate(last))),
+                    last => return Ok(Step::Ended(self.termination(last))),
                 },
                 cause = self.leases.lost(), if self.stopped.is_none() => self.stop(Stop::Lost(cause)).await,
                 renewed = self.leases.renewed(self.valid_until), if may_run => {
@@ -112,14 +112,14 @@ impl Leash {
         self.command.end().await;
     }
 
-    fn fate(&self, last: Event) -> Fate {
+    fn termination(&self, last: Event) -> Termination {
         let why = self.stopped.map(|(why, _)| why);
         match (last, why, self.leases.lost_cause()) {
-            (_, Some(Stop::Lost(cause)), _) | (_, _, Some(cause)) => Fate::Lost(Some(cause)),
-            (Event::Ended(status), ..) if self.killed_at.is_none() => Fate::Finished(status),
-            (_, Some(Stop::TimedOut), _) => Fate::TimedOut,
-            (Event::NotExecuted(status), ..) => Fate::NotExecuted(status),
-            _ => Fate::Lost(None),
+            (_, Some(Stop::Lost(cause)), _) | (_, _, Some(cause)) => Termination::Lost(Some(cause)),
+            (Event::Ended(status), ..) if self.killed_at.is_none() => Termination::Finished(status),
+            (_, Some(Stop::TimedOut), _) => Termination::TimedOut,
+            (Event::NotExecuted(status), ..) => Termination::NotExecuted(status),
+            _ => Termination::Lost(None),
         }
     }
 }

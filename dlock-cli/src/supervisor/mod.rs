@@ -37,7 +37,7 @@ mod wrapper;
 
 pub(crate) use escaped::Escaped;
 pub(crate) use leases::Leases;
-pub(crate) use leash::{Fate, Leash, Step};
+pub(crate) use leash::{Leash, Step, Termination};
 pub(crate) use membership::{Purpose, is_in_job_of};
 pub(crate) use parent::{Output, SupervisedCommand};
 pub(crate) use reaper::reap_orphans;

@@ -5,7 +5,7 @@ use crate::cli::StoreArgs;
 use crate::crontab::CronJob;
 use crate::environment::{self, Holding};
 use crate::exit::{Failure, LOST, SIGNAL};
-use crate::supervisor::{Escaped, Fate, Leases, Leash, Output, Settings, Step, SupervisedCommand};
+use crate::supervisor::{Escaped, Leases, Leash, Output, Settings, Step, SupervisedCommand, Termination};
 use crate::{messages, text};
 use dlocks::__private::record_result;
 use dlocks::internal::{End, next_time};
@@ -125,23 +125,23 @@ impl Run {
             warnings.spawn(warn_of_blocked_times(self.job.clone(), time));
         }
         let mut was_signalled = false;
-        let fate = loop {
+        let termination = loop {
             match leash.next(self.next_signal()).await? {
                 Step::Caller(number) => {
                     was_signalled = true;
                     leash.command.signal(number, 1).await;
                 }
                 Step::Exited(_) => {}
-                Step::Ended(fate) => break fate,
+                Step::Ended(termination) => break termination,
             }
         };
         self.warn_in_background(std::mem::take(&mut leash.command.escaped));
-        match fate {
-            Fate::Lost(cause) => Err(lost(cause.unwrap_or(LostCause::Expired))),
-            Fate::TimedOut => Ok(Outcome::TimedOut),
+        match termination {
+            Termination::Lost(cause) => Err(lost(cause.unwrap_or(LostCause::Expired))),
+            Termination::TimedOut => Ok(Outcome::TimedOut),
             _ if was_signalled || leash.command.was_signalled_directly() => Err(shut_down()),
-            Fate::NotExecuted(status) if status > SIGNAL => Err(shut_down()),
-            Fate::Finished(status) | Fate::NotExecuted(status) => Ok(Outcome::Status(status)),
+            Termination::NotExecuted(status) if status > SIGNAL => Err(shut_down()),
+            Termination::Finished(status) | Termination::NotExecuted(status) => Ok(Outcome::Status(status)),
         }
     }
 

@@ -5,7 +5,7 @@ use crate::cli::StoreArgs;
 use crate::environment::Holding;
 use crate::exit::{self, Failure, LOST};
 use crate::signals::Signals;
-use crate::supervisor::{Escaped, Fate, Leases, Leash, Settings, Step, SupervisedCommand};
+use crate::supervisor::{Escaped, Leases, Leash, Settings, Step, SupervisedCommand, Termination};
 use crate::{environment, messages, text};
 use dlocks::{JobGuard, LockGuard, Locks, LostCause, Moment};
 use std::time::Duration;
@@ -92,13 +92,13 @@ impl Hold<'_> {
         let command = SupervisedCommand::start(&self.plan.command, &variables, deadline, taken.settings, lock_keeper)?;
         self.may_have_started = true;
         let mut leash = Leash::new(command, leases, taken.settings, deadline);
-        let fate = self.pass_signals_on(&mut leash, signals).await?;
+        let termination = self.pass_signals_on(&mut leash, signals).await?;
         *self.escaped = std::mem::take(&mut leash.command.escaped);
-        let (status, has_started) = match fate {
-            Fate::Finished(status) => (status, true),
-            Fate::NotExecuted(status) => (status, false),
-            Fate::TimedOut => return Err(self.failure(Some(LostCause::MaxHold), leash.valid_until())),
-            Fate::Lost(cause) => return Err(self.failure(cause, leash.valid_until())),
+        let (status, has_started) = match termination {
+            Termination::Finished(status) => (status, true),
+            Termination::NotExecuted(status) => (status, false),
+            Termination::TimedOut => return Err(self.failure(Some(LostCause::MaxHold), leash.valid_until())),
+            Termination::Lost(cause) => return Err(self.failure(cause, leash.valid_until())),
         };
         let has_ended_leftovers = leash.command.has_ended_leftovers;
         Ok(Outcome { status, has_started, was_told_to_end: signals.was_told_to_end(), has_ended_leftovers })
@@ -110,7 +110,7 @@ impl Hold<'_> {
     }
 
     /// Returns when the whole job has ended.
-    async fn pass_signals_on(&self, leash: &mut Leash, signals: &mut Signals) -> Result<Fate, Failure> {
+    async fn pass_signals_on(&self, leash: &mut Leash, signals: &mut Signals) -> Result<Termination, Failure> {
         let clock = self.taken.locks.clock();
         let mut held_back = Vec::new();
         loop {
@@ -127,7 +127,7 @@ impl Hold<'_> {
                         messages::queue(&format!("the command exited with status {status} after {ran}"));
                     }
                 }
-                Step::Ended(fate) => return Ok(fate),
+                Step::Ended(termination) => return Ok(termination),
             }
         }
     }
