@@ -145,8 +145,9 @@ fn dispatcher_starts_each_time_once_across_a_deployment() {
     let store = TestStore::redis();
     let task = "until [ -e go ]; do sleep 1; done; echo task ends >>$J";
     let crontab = format!(
-        "# dlock: name=tick overlap\n*/{SECONDS} * * * * * * echo tick $DLOCK_SCHEDULED_AT >>$J; ({task}) >/dev/null \
-         2>&1 &\n"
+        "# dlock: name=tick overlap
+*/{SECONDS} * * * * * * echo tick $DLOCK_SCHEDULED_AT >>$J; ({task}) >/dev/null 2>&1 &
+"
     );
     let old = ["a", "b", "c"].map(|name| Replica::start(&store, name, &crontab));
     let mut new = Vec::new();

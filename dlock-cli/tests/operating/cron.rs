@@ -69,8 +69,11 @@ fn failure_is_final_for_its_time_unless_the_line_has_attempts() {
 fn each_replica_runs_the_lines_for_its_start_and_for_everywhere_even_if_the_store_is_down() {
     let store = TestStore { url: format!("redis://127.0.0.1:{}", dlock_fixtures::free_port()), ..TestStore::local() };
     let crontab = format!(
-        "@reboot echo boot $REPLICA >>$J; false\n# dlock: everywhere\n{EACH_SECOND} echo $REPLICA [$DLOCK_TOKEN] \
-         >>$J\n{EACH_SECOND} echo shared run >>$J\n"
+        "@reboot echo boot $REPLICA >>$J; false
+# dlock: everywhere
+{EACH_SECOND} echo $REPLICA [$DLOCK_TOKEN] >>$J
+{EACH_SECOND} echo shared run >>$J
+"
     );
     let replicas = ["a", "b"].map(|name| Replica::start(&store, name, &crontab));
     store.wait_for_entries("boot", 2);

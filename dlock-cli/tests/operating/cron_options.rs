@@ -73,9 +73,11 @@ fn timeout_ends_all_processes_and_is_a_failure_whatever_the_status() {
 #[test]
 fn tagged_output_keeps_its_stream_and_has_whole_lines() {
     let store = TestStore::local();
-    let crontab = "# dlock: name=a\n@reboot printf 'one '; echo refused >&2; printf 'line\\nOK'; echo ran a >>$J\n# \
-                   dlock: name=b\n@reboot setsid sh -c 'while [ -e crontab ]; do sleep 1; done' & echo other; echo \
-                   ran b >>$J\n";
+    let crontab = r"# dlock: name=a
+@reboot printf 'one '; echo refused >&2; printf 'line\nOK'; echo ran a >>$J
+# dlock: name=b
+@reboot setsid sh -c 'while [ -e crontab ]; do sleep 1; done' & echo other; echo ran b >>$J
+";
     std::fs::write(store.path("crontab"), crontab).unwrap();
     let dlock = start(&store, "exec dlock --prefix shop cron --tag-output crontab 2>errors");
     store.wait_for_entries("ran", 2);

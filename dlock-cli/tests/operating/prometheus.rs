@@ -50,8 +50,10 @@ fn alerts_fire_and_every_query_of_the_dashboard_has_data() {
         .replace("m\n", "s\n");
     std::fs::write(store.path("alerts.yml"), rules).unwrap();
     let settings = format!(
-        "global: {{ scrape_interval: 1s, evaluation_interval: 1s }}\nrule_files: [alerts.yml]\nscrape_configs: [{{ \
-         job_name: dlock, static_configs: [{{ targets: ['127.0.0.1:{}'] }}] }}]\n",
+        "global: {{ scrape_interval: 1s, evaluation_interval: 1s }}
+rule_files: [alerts.yml]
+scrape_configs: [{{ job_name: dlock, static_configs: [{{ targets: ['127.0.0.1:{}'] }}] }}]
+",
         exporter.port
     );
     std::fs::write(store.path("prometheus.yml"), settings).unwrap();
