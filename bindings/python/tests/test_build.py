@@ -1,8 +1,10 @@
 import subprocess
 import sys
+import tomllib
 
 import pytest
 
+import dlocks
 from support import ROOT
 
 
@@ -23,3 +25,8 @@ def test_other_stores_need_no_protoc(tmp_path):
     arguments = "--features dlocks/redis"
     result = call_backend("get_requires_for_build_wheel()", PATH=str(tmp_path), MATURIN_PEP517_ARGS=arguments)
     assert (result.returncode, result.stderr) == (0, "")
+
+
+def test_version_identifies_the_release():
+    workspace = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]
+    assert dlocks.__version__ == workspace["package"]["version"] != "0.1.0"

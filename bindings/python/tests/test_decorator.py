@@ -140,3 +140,37 @@ def test_filled_braces_and_hash_tags_get_no_warning(memory, caplog):
     memory.job("{billing}:run").run(lambda held: 1)
     memory.job("{billing}:spawn", once_for="1").spawn(lambda held: 1).stop()
     assert warnings_of(caplog) == []
+
+
+@pytest.mark.parametrize("value", [{"a", "b"}, frozenset("ab"), {"b": 1, "a": 2}, {"a": 1}.keys(), (1, {"a", "b"})])
+@pytest.mark.parametrize("kind", ["lock", "all", "job", "once_for"])
+def test_whole_set_or_dict_gets_one_warning_per_function_and_keeps_its_key(memory, caplog, kind, value):
+    decorator = {
+        "lock": memory.lock("{tenants}"),
+        "all": memory.all(["{tenants!r}"]),
+        "job": memory.job("{tenants}"),
+        "once_for": memory.job(str(value), once_for="{tenants}", force=True),
+    }[kind]
+
+    def bill(tenants):
+        return held_keys(memory)
+
+    async def remind(tenants):
+        return held_keys(memory)
+
+    for _ in range(2):
+        assert decorator(bill)(value) == asyncio.run(decorator(remind)(value)) == [str(value)]
+    first, second = [warning for warning in warnings_of(caplog) if "whole set or dict" in warning]
+    assert ".bill " in first
+    assert ".remind " in second
+
+
+def test_values_with_a_stable_text_get_no_warning(memory, caplog):
+    class Tenant(dict):
+        def __str__(self):
+            return self["name"]
+
+    for value in [sorted({"b", "a"}), (1, 2), "{'a'}", Tenant(name="a")]:
+        bill = memory.lock("{options[tenant]}")(lambda **options: held_keys(memory))
+        assert bill(tenant=value, unused={1, 2}) == [str(value)]
+    assert warnings_of(caplog) == []

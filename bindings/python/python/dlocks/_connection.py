@@ -39,11 +39,15 @@ class Connection:
         self.candidates: weakref.WeakSet[_native.Candidate] = weakref.WeakSet()
         # The decorated functions that a warning has named, each with its unfilled braces.
         self.reported_braces: set[tuple[str, str]] = set()
+        # The decorated functions that got a warning about a set or a dict in their key.
+        self.reported_collections: set[str] = set()
         # By process id, because a server that forks in C, such as uWSGI, may skip Python's fork hooks.
         self.clients: dict[int, _native.Client] = {}
 
     def __reduce__(self) -> tuple[type[Self], tuple[object, ...]]:
-        return type(self), self._arguments
+        # A worker with release 8 or earlier can load the pickle only without `in_flight`.
+        *others, in_flight = self._arguments
+        return type(self), tuple(others) if in_flight is None else self._arguments
 
     def key(self, name: str) -> Key:
         url, prefix, *_ = self._arguments

@@ -217,6 +217,8 @@ class Job:
         Braces that name a parameter of the function are filled in the key and in `once_for`, so each tenant of
         `"invoices/{tenant}"` has a job of its own. All other braces stay, and get one warning if the function has a
         parameter besides `self` or `cls`. For a hash tag of Redis, use `run` or `spawn`, which never warn.
+
+        A whole set or dict in the key or id logs a warning, because its order can differ between processes.
         """
         _body.check(body)
         job_for = self._template_for(body)
@@ -241,11 +243,12 @@ class Job:
         self._warn_about_braces(body, signature.parameters)
         if not any(_template.names_any(one, signature.parameters) for one in (self._key, self._once_for or "")):
             return lambda *_: self
+        formatter = _template.KeyFormatter(body, self._connection.reported_collections)
 
         def job_for(args: tuple[object, ...], kwargs: dict[str, object]) -> Job:
             arguments = _template.arguments(signature, args, kwargs)
-            key = text("key", _template.fill_named(self._key, arguments))
-            once_for = self._once_for and text("once_for", _template.fill_named(self._once_for, arguments))
+            key = text("key", formatter.fill_named(self._key, arguments))
+            once_for = self._once_for and text("once_for", formatter.fill_named(self._once_for, arguments))
             settings = self._settings.renamed(key, once_for)
             may_wait_for_ever = self._turn.may_wait_for_ever
             return Job(self._connection, key, settings, once_for=once_for, may_wait_for_ever=may_wait_for_ever)

@@ -2,14 +2,31 @@
 
 import inspect
 import re
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping, MappingView
 from string import Formatter
+
+from ._log import logger
 
 # A doubled brace, or a field of `str.format`. The group is the name at the start of the field.
 _BRACES = re.compile(r"\{\{|\{(\w+)(?:[.\[!:](?:[^{}]|\{[^{}]*\})*)?\}")
 
 
-class _KeyFormatter(Formatter):
+class KeyFormatter(Formatter):
+    """Fills the templates of one decorated function. `reported` has the functions that already got a warning."""
+
+    def __init__(self, body: Callable[..., object], reported: set[str]) -> None:
+        self._function = f"{getattr(body, '__module__', '')}.{getattr(body, '__qualname__', type(body).__qualname__)}"
+        self._reported = reported
+
+    def fill(self, template: str, arguments: Mapping[str, object]) -> str:
+        return self.vformat(template, (), arguments)
+
+    def fill_named(self, template: str, arguments: Mapping[str, object]) -> str:
+        """Fills only the braces that name an argument. Others are part of the key, as in the hash tag of Redis."""
+        return _BRACES.sub(
+            lambda field: self.fill(field[0], arguments) if field[1] in arguments else field[0], template
+        )
+
     def convert_field(self, value: object, conversion: str | None) -> object:
         text = str(super().convert_field(value, conversion))
         # Each process would lock another key. The default `repr` ends in an address.
@@ -18,7 +35,22 @@ class _KeyFormatter(Formatter):
                 f"the text of a {type(value).__name__} object differs between processes; "
                 "use one of its attributes in the key, as in {order.id}"
             )
+        if self._function not in self._reported and _has_unstable_order(value):
+            self._reported.add(self._function)
+            logger.warning(
+                "the key or once_for id of %s contains a whole set or dict, whose order can differ between processes, "
+                "so equal arguments may get different locks or jobs; use one item, as in {options[tenant]}, or pass "
+                "a sorted list",
+                self._function,
+            )
         return super().convert_field(value, conversion)
+
+
+def _has_unstable_order(value: object) -> bool:
+    """Also checks the items of a list or tuple, such as `*args`. A subclass with its own `__str__` is trusted."""
+    items = value if isinstance(value, (list, tuple)) else [value]
+    has_own_text = any("__str__" in vars(base) for base in type(value).__mro__[:-1])
+    return not has_own_text and any(isinstance(item, (set, frozenset, dict, MappingView)) for item in items)
 
 
 def _fields(template: str) -> Iterator[str]:
@@ -54,12 +86,3 @@ def unfilled(template: str, parameters: Container[str]) -> list[str]:
     """The pairs of braces that `fill_named` leaves in the key."""
     rest = _BRACES.sub(lambda field: "" if field[1] in parameters else field[0], template)
     return re.findall(r"\{+[^{}]*\}+", rest)
-
-
-def fill_named(template: str, arguments: Mapping[str, object]) -> str:
-    """Fills only the braces that name an argument. Others are part of the key, as in the hash tag of Redis."""
-    return _BRACES.sub(lambda field: fill(field[0], arguments) if field[1] in arguments else field[0], template)
-
-
-def fill(template: str, arguments: Mapping[str, object]) -> str:
-    return _KeyFormatter().vformat(template, (), arguments)
