@@ -1,13 +1,15 @@
+import asyncio
 import doctest
 import sys
+import threading
 
 import pytest
 
 import dlocks
-from support import PAGES, example, examples, finish
+from support import PAGES, PATIENCE, break_lock, example, examples, finish, is_unused
 
 
-# The examples in the reference, for Celery, Django and gunicorn, have tests of their own.
+# The examples in the reference have tests of their own.
 @pytest.mark.parametrize("page", [page for page in PAGES if page != "docs/reference/python.md"])
 def test_examples_of_the_manual_run_and_have_the_right_types(start, tmp_path, page):
     (tmp_path / "manual.py").write_text("\n".join(examples(page)))
@@ -63,6 +65,52 @@ def test_django_view_of_the_manual_commits_before_it_releases(python):
         assert Client().post("/7").status_code == 204
     """)
     assert finish(process) == "locked at the commit: True"
+
+
+def test_fastapi_dependency_of_the_manual_serves_more_waiters_than_threads(python):
+    process = python(f"""
+        holders = []
+        def take_money(account):
+            holders.extend(locks.inspect("accounts/7").holders)
+        exec({example("fastapi")!r})
+        async def post():
+            sent = asyncio.Queue()
+            request = dict(type="http", method="POST", path="/accounts/7", query_string=b"", headers=[])
+            await app(request, None, sent.put)
+            return (await sent.get())["status"]
+        async def main():
+            print(set(await asyncio.gather(*(post() for _ in range(60)))), len(holders))
+        asyncio.run(main())
+    """)
+    assert finish(process) == "{200} 60"
+
+
+def test_thread_of_the_manual_keeps_its_lock_after_a_cancellation(memory):
+    meeting = threading.Barrier(2, timeout=PATIENCE)
+    manual = {"locks": memory, "batches": lambda: range(2), "write": lambda _: meeting.wait()}
+    exec(example("asyncio.to_thread(export)"), manual)
+
+    async def main():
+        task = asyncio.create_task(manual["handle"]())
+        await asyncio.to_thread(meeting.wait)
+        task.cancel()
+        await asyncio.wait([task])
+        is_held = memory.inspect("export").is_held
+        meeting.wait()
+        return is_held
+
+    assert asyncio.run(main())
+    assert is_unused(memory, "export")
+
+
+def test_loop_conditions_report_a_loss_as_the_manual_says(memory):
+    guard = memory.lock("k", ttl=3).acquire()
+    assert (guard.is_resigning, guard.is_stopping) == (False, False)
+    break_lock(memory, "k")
+    assert guard.lost(PATIENCE)
+    assert (guard.is_resigning, guard.is_stopping) == (True, True)
+    with pytest.raises(dlocks.LeaseLost):
+        guard.release()
 
 
 def test_example_of_the_package_runs():

@@ -20,8 +20,8 @@ Signals:
     it is interrupted. `ExitStack` and `acquire` can't promise that.
 
 Shutdown:
-    When the interpreter exits, spawned jobs and leaders on threads see `held.is_stopping` and finish their present
-    work. But by then, Python refuses new work in a `ThreadPoolExecutor` or `ProcessPoolExecutor`, and since 3.12 new
+    When the interpreter exits, spawned jobs and leaders on threads see `held.is_stopping` and finish their current
+    work. But by then, Python rejects new work in a `ThreadPoolExecutor` or `ProcessPoolExecutor`, and since 3.12 new
     threads too. If your work needs those, call the job's `stop` or the candidate's `resign` before the program ends.
 
     Then the clients are closed. If daemon threads still run, held locks are left to expire, because those threads may

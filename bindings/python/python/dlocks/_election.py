@@ -49,7 +49,7 @@ class Candidate(Context["Candidate"]):
         return held.token if held else None
 
     def changed(self, wait_at_most: Duration | None = None) -> int | None:
-        """Waits until `token` differs from this method's last result, or until the time is up, and returns `token`.
+        """Waits until `token` differs from this method's last result, or until the timeout, and returns `token`.
 
         Raises an `Error` if the candidate has left the election.
         """
@@ -105,8 +105,8 @@ class Election:
         """Starts a candidate in the background. It belongs to this process, so call `spawn` after a fork.
 
         Each term calls `work` with the held lock: a plain function on a thread, an async one in a task of this loop.
-        If it raises, the candidate logs a warning, resigns, pauses and campaigns again. If it returns although its lock
-        is valid and it was not asked to resign, the candidate leaves the election with a warning.
+        If it raises, the candidate logs a warning, resigns, backs off and campaigns again. If it returns although its
+        lock is valid and it was not asked to resign, the candidate leaves the election with a warning.
         """
         address = text("address", address)
         if work is None:

@@ -35,11 +35,11 @@ class Unsupported(Error):
 
 
 class Unauthorized(Error):
-    """The store refused the credentials, or the user lacks a permission."""
+    """The store rejected the credentials, or the user lacks a permission."""
 
 
 class Unavailable(Error):
-    """The store did not reply, or can't serve requests at the moment."""
+    """The store did not respond, or can't serve requests at the moment."""
 
 
 class TimedOut(Error, TimeoutError):
@@ -59,7 +59,7 @@ class Closed(Error):
 
 
 class Deadlock(Error):
-    """The call would wait without a limit for a lock that an open block of the same thread or task holds."""
+    """The call would wait indefinitely for a lock that an open block of the same thread or task holds."""
 
 
 class OutOfAttempts(Error):

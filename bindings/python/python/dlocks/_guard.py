@@ -58,7 +58,7 @@ class Guard(Validity, Context[T]):
 
         Raises:
             LeaseLost: The lock was lost before.
-            Unavailable: The store did not answer. The client keeps trying in the background.
+            Unavailable: The store did not respond. The client keeps trying in the background.
         """
         try:
             self._take_from_client()
@@ -111,8 +111,8 @@ class LockGuard(Guard["LockGuard"], Held):
         """Lets the store keep the lock for `time`, and returns the ticket that `Locks.adopt` takes.
 
         The guard no longer holds the lock afterwards, even if the call fails. After a failure, the lock counts as lost,
-        so `release` and the end of `with guard:` raise `LeaseLost`. The time is at most a day; a wrong time changes
-        nothing.
+        so `release` and the end of `with guard:` raise `LeaseLost`. `time` can be at most a day. If it is invalid,
+        the guard keeps the lock.
         """
         return self._handed_over(wait(self._make_ticket(time)))
 

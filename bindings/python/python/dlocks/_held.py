@@ -34,7 +34,7 @@ class Validity:
         self._held.check()
 
     def lost(self, wait_at_most: Duration | None = None) -> LostCause | None:
-        """Waits until the lock is lost or released, and returns the cause. Returns `None` if the time is up first."""
+        """Waits until the lock is lost or released, and returns the cause. Returns `None` after a timeout."""
         return cast(LostCause | None, wait(self._lost(wait_at_most)))
 
     async def lost_async(self, wait_at_most: Duration | None = None) -> LostCause | None:
@@ -49,7 +49,7 @@ class Validity:
         self._held.extend_max_hold(duration("limit", limit))
 
     def cancel_at_least(self) -> None:
-        """Makes the release free the lock at once, despite `at_least`."""
+        """Makes the release free the lock immediately, despite `at_least`."""
         self._held.cancel_at_least()
 
     def __reduce__(self) -> NoReturn:
@@ -88,7 +88,7 @@ class Held(Validity):
 
     @property
     def scheduled_at(self) -> datetime | None:
-        """The time for which a job with `schedule` or `once_per` runs, in its time zone. A late run gets it too."""
+        """This run's scheduled time in the job's time zone, even if the run is late. Needs `schedule` or `once_per`."""
         time = self._held.scheduled_at()
         zone = self._job.zone_at(time) if self._job and time else None
         return _in_zone(time, *zone) if time and zone else time and time.astimezone()
@@ -98,12 +98,12 @@ class Held(Validity):
         """Whether spawned work should end: its job is being stopped, its candidate resigns, or the lock has ended.
 
         A job that returns counts as done. If it quits early, it must raise an exception, such as `InterruptedError`.
-        Another replica then takes over at once.
+        Another replica then takes over immediately.
         """
         return self._held.is_stopping() or not self.is_valid
 
     def stopping(self, wait_at_most: Duration | None = None) -> bool:
-        """Waits until `is_stopping`, or until the time is up, and returns `is_stopping`."""
+        """Waits until `is_stopping`, or until the timeout expires, and returns `is_stopping`."""
         return bool(wait(self._held.stopping(optional(duration, "wait_at_most", wait_at_most))))
 
     async def stopping_async(self, wait_at_most: Duration | None = None) -> bool:
@@ -116,7 +116,7 @@ class Held(Validity):
         return self._held.is_resigning() or not self.is_valid
 
     def resigning(self, wait_at_most: Duration | None = None) -> bool:
-        """Waits until `is_resigning`, or until the time is up, and returns `is_resigning`."""
+        """Waits until `is_resigning`, or until the timeout expires, and returns `is_resigning`."""
         return bool(wait(self._held.resigning(optional(duration, "wait_at_most", wait_at_most))))
 
     async def resigning_async(self, wait_at_most: Duration | None = None) -> bool:

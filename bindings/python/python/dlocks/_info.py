@@ -73,8 +73,8 @@ class JobPause:
 class JobHistory:
     """The last runs of a job, newest first.
 
-    `next_at` is its next scheduled time, and `missed_at` a scheduled time at which nobody has started it. A pause
-    hides the times that it covers.
+    `next_at` is its next scheduled time, and `missed_at` a scheduled time at which nobody has started it. Both omit
+    scheduled times that fall within a pause.
     """
 
     key: str

@@ -122,14 +122,14 @@ class SpawnedJob:
         self._worker = worker
 
     def stop(self) -> None:
-        """Waits until the present run has ended and is recorded. This process then starts no further run.
+        """Waits until the current run has ended and is recorded. This process then starts no further run.
 
         The work sees `held.is_stopping`. If it then raises an exception or calls `sys.exit`, the run counts as
-        interrupted and not as failed, and another replica takes over at once.
+        interrupted and not as failed, and another replica takes over immediately.
 
         Raises:
             Closed: The client was closed first.
-            OutOfAttempts: The job has an id, and was given up.
+            OutOfAttempts: The job has a `once_for` id, and no attempts left.
         """
         self._worker.stop()
 
@@ -159,8 +159,8 @@ class Job:
     def run(self, body: Callable[[Held], T]) -> JobOutcome[T]:
         """Calls `body` under the lock, unless the job is done or running.
 
-        Raises `Paused` during a pause, and `LeaseLost` after a loss. A loss that shows only after the success is
-        recorded is logged as a warning.
+        Raises `Paused` during a pause, and `LeaseLost` if the lock is lost. If the loss is detected only after the
+        success was recorded, it is logged as a warning instead.
         """
         _body.check(body)
         with self._turn as turn:
@@ -170,7 +170,7 @@ class Job:
                 return Ran(_body.finished(body(turn)))
 
     async def run_async(self, body: Callable[[Held], Awaitable[T]]) -> JobOutcome[T]:
-        """Like `run`, for asyncio. A loss cancels `body`."""
+        """Like `run`, for asyncio. If the lock is lost, `body` is cancelled."""
         _body.check(body)
         async with self._turn as turn:
             if not isinstance(turn, Held):
@@ -182,12 +182,14 @@ class Job:
         """Runs the job whenever it is due, until `stop` or until the client is closed. Call it on every replica.
 
         `work` gets the held lock. Each run of a plain function has a new thread, and each run of an async one a new
-        task of this loop. After each run, the package closes the run's database connections of Django. The job belongs
+        task of this loop. After each run, the package closes the run's Django database connections. The job belongs
         to this process, so call `spawn` after a fork.
 
-        With `schedule`, a new job waits for its first time. Otherwise, it runs at once if it has no success yet. An
-        exception is logged, and the run is retried after a pause. Only `SystemExit` and `KeyboardInterrupt` in an async
-        function end the program, as in any task. A plain function's own `sys.exit(0)` is a success, except under
+        With `schedule`, a new job waits for its first scheduled time. Otherwise, it runs immediately unless it has
+        already succeeded.
+
+        An exception is logged, and the run is retried with backoff. Only `SystemExit` and `KeyboardInterrupt` in an
+        async function end the program, as in any task. A plain function's own `sys.exit(0)` is a success, except under
         gevent, where a signal handler may have raised it. After a request to stop, `sys.exit` is an interruption.
 
         A thread can't be stopped. If its lock is lost, for example in a long outage, the run does not count even if it
@@ -294,7 +296,7 @@ class Job:
         return _info.job_history(await wait_async(self._connection.client().job_history(self._settings)))
 
     def forget(self) -> bool:
-        """Forgets all runs, so that the job runs again. Returns whether there were any."""
+        """Deletes the run history, so that the job runs again. Returns whether there was one."""
         return bool(wait(self._connection.client().forget_job(self._settings)))
 
     async def forget_async(self) -> bool:
@@ -302,10 +304,10 @@ class Job:
         return bool(await wait_async(self._connection.client().forget_job(self._settings)))
 
     def pause(self, reason: str | None = None, *, until: datetime | None = None) -> None:
-        """Lets no replica start the job before `resume` or `until`. A run in progress finishes.
+        """Pauses the job on all replicas, until `resume` or the time `until`. A run in progress finishes.
 
-        A spawned job waits, and `run` and the decorator raise `Paused`. The times that the pause covers are not made up
-        for. Raises `InvalidKey` if the store does not know the job.
+        A spawned job waits, and `run` and the decorator raise `Paused`. Runs missed during the pause are
+        skipped. Raises `InvalidKey` if the store does not know the job.
         """
         wait(self._pause(reason, until))
 
@@ -326,7 +328,7 @@ class Job:
         return bool(await wait_async(self._connection.client().resume_job(self._settings)))
 
     def retry(self) -> bool:
-        """Gives new attempts to a period or id without a success. Returns `False` if that would start nothing.
+        """Resets the attempts of a period or id that has not succeeded. Returns `False` if no run would start.
 
         Raises `InvalidKey` if the store does not know the job.
         """

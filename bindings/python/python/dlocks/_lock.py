@@ -55,8 +55,8 @@ class Acquirable(Context[H], Generic[H, G]):
 
         Raises:
             TimedOut: Others held the lock for longer than `wait_at_most`.
-            Unavailable: The store did not answer.
-            Deadlock: The wait has no limit, and an open block of this thread or task holds the lock.
+            Unavailable: The store did not respond.
+            Deadlock: The wait has no timeout, and an open block of this thread or task holds the lock.
         """
         return _guard.acquire(self._connection, partial(self._acquire, is_blocking=True), self._guard_type)
 
@@ -139,13 +139,16 @@ class Lock(Acquirable[Held, LockGuard]):
     """A key and its settings, from `Locks.lock`. Threads, tasks and processes can share it. It is not reentrant.
 
     `with` and `async with` wait for the lock, and release it at the end. If the lock was lost in between, they raise
-    `LeaseLost`. `async with` also cancels its body at the loss. In an async generator that yields inside the block,
+    `LeaseLost`. `async with` also cancels its body immediately. In an async generator that yields inside the block,
     that cancels the consumer, so use `acquire_async` there.
+
+    Cancelling a task releases its lock, but does not stop a thread that it awaits. So with `asyncio.to_thread`, take
+    the lock inside the thread's function.
 
     If a block raises after a loss, its own exception continues, with a note about the loss. `sys.exit(0)` becomes
     `LeaseLost`, so that the process does not report a success. If only the release fails, a warning is logged.
 
-    A thread or task gets `Deadlock` if it would wait without a limit for a lock that its own open block holds. So does
+    A thread or task gets `Deadlock` if it would wait indefinitely for a lock that its own open block holds. So does
     a blocking wait on an event loop, if another task of that loop is in such a block. A guard outside a block does not
     count, because another thread may release it.
 

@@ -36,8 +36,8 @@ def connect(
         url: The store, such as `redis://host:6379` or `local:/var/lib/app/locks.db`.
         prefix: Keeps this client's keys apart from those with another prefix.
         ttl: The TTL of locks that set none. The default is 30 seconds.
-        op_timeout: How long one request may take. The default is 5 seconds.
-        label: What `inspect` shows for this client. The default names the host, the process and the script.
+        op_timeout: The timeout of each request. The default is 5 seconds.
+        label: What `inspect` shows for this client. The default shows the host, the process and the script.
         in_flight: A fixed number of requests in flight, up to 10,000. By default, the client adapts it to the store.
     """
     connection = Connection(
@@ -82,9 +82,9 @@ class Locks:
         Args:
             key: 1 to 255 bytes of UTF-8 without control characters.
             ttl: How long others wait after the holder has crashed. The client renews the lock while it is held.
-            wait_at_most: Raises `TimedOut` after this time. Zero means one attempt. By default, there is no limit.
+            wait_at_most: Raises `TimedOut` after this time. Zero means one attempt. By default, there is no timeout.
             shared: Lets many callers hold the lock, but never together with an exclusive holder.
-            permits: Lets this many callers hold the lock. If the numbers of the holders differ, the smallest counts.
+            permits: Lets this many callers hold the lock. If callers pass different limits, the smallest applies.
             max_hold: The lock is lost after this time, even if the interpreter hangs.
             at_least: The store keeps the lock for this long after it was acquired, unless the block raises.
             margin: Treats the lock as lost this long before its lease ends, so that the holder has time to stop.
@@ -153,13 +153,14 @@ class Locks:
 
         Args:
             key: The job's lock.
-            schedule: The times at which `spawn` runs the job: a cron expression such as `"0 3 * * *"`, or the beginning
-                of each period of `once_per`. A new job waits for its first time. `run` counts for the latest time.
+            schedule: The times at which `spawn` runs the job: a cron expression such as `"0 3 * * *"`, or a period as
+                for `once_per`, to run at its start. A new job waits for its first scheduled time. A call of `run`
+                belongs to the most recent scheduled time.
             once_per: The job succeeds once per `"hour"`, `"day"`, `"week"`, `"month"`, or period of this length. With a
-                cron expression, a period lasts from one scheduled time to the next. A new job runs at once.
+                cron expression, a period lasts from one scheduled time to the next. A new job runs immediately.
             time_zone: The zone of the calendar or schedule, such as `"Europe/Berlin"`. The default is the local zone.
             once_for: The job succeeds once for this id. It remembers its last 32 ids.
-            attempts: How often all machines together may start the job per period or id. Later calls raise
+            attempts: The maximum number of attempts per period or id, across all machines. Later calls raise
                 `OutOfAttempts`. Every start counts. By default, only `spawn` has a limit, and counts only failures.
             wait: Waits for a run elsewhere, instead of skipping the job.
             wait_at_most: Like `wait`, but raises `TimedOut` after this time.
@@ -210,7 +211,7 @@ class Locks:
         return self.lock(**{**lock._parts[0]._asdict(), **given})._parts[0]
 
     def adopt(self, ticket: str) -> LockGuard:
-        """Takes over the lock of a ticket, with a new token. Raises `LeaseLost` if the ticket is used up or expired."""
+        """Takes over the lock of a ticket, with a new token. Raises `LeaseLost` if it has expired or was used."""
         fill = partial(self._connection.client().adopt, text("ticket", ticket))
         return _guard.acquire(self._connection, fill, LockGuard)
 
@@ -220,7 +221,7 @@ class Locks:
         return await _guard.acquire_async(self._connection, fill, LockGuard)
 
     def renew_ticket(self, ticket: str, time: Duration) -> None:
-        """Lets the store keep the lock of a ticket for `time` from now."""
+        """Sets a ticket to expire `time` from now."""
         wait(self._connection.client().renew_ticket(text("ticket", ticket), positive_duration("time", time)))
 
     async def renew_ticket_async(self, ticket: str, time: Duration) -> None:
