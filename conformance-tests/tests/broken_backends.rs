@@ -128,6 +128,15 @@ fn false_passes(cases: &BTreeMap<&str, Case>) -> Vec<String> {
     harnesses.into_iter().filter_map(check).collect()
 }
 
+/// Checks that a small pool with slow renewals is not mistaken for sequential renewals. Returns the failure if it is.
+fn false_failure(cases: &BTreeMap<&str, Case>) -> Vec<String> {
+    let pool = Flaw::SlowRenewalsTwoAtATime;
+    match run_case(&cases["batches::renewals_of_different_locks_overlap"], &harness(pool, Some(pool), None)) {
+        Outcome::Failed(why) => vec![format!("a pool of two connections must pass, but: {why}")],
+        _ => Vec::new(),
+    }
+}
+
 /// Checks that the wrappers of core and of the suite hide a store's own `Debug`. Returns the outputs that don't.
 fn shown_stores() -> Vec<String> {
     let shown = tokio::runtime::Runtime::new().unwrap().block_on(async {
@@ -266,7 +275,7 @@ fn main() -> ExitCode {
     let (misses, mut wrong): (Vec<Miss>, Vec<String>) = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..AT_ONCE).map(|_| scope.spawn(work)).collect();
         let runs = if is_named("whole-runs") {
-            [misleading_runs(), early_harness(), false_passes(&cases), shown_stores()].concat()
+            [misleading_runs(), early_harness(), false_passes(&cases), false_failure(&cases), shown_stores()].concat()
         } else {
             Vec::new()
         };
@@ -280,7 +289,8 @@ fn main() -> ExitCode {
     }
     let is_tested = |name: &str| CAUGHT.iter().any(|(tested, _)| *tested == name) || is_answered_by_core(name);
     wrong.extend(cases.keys().filter(|name| !is_tested(name)).map(|name| format!("{name}: no flaw for this case")));
-    let is_used = |flaw: &Flaw| *flaw == Flaw::TryHangs || CAUGHT.iter().any(|(_, flaws)| flaws.contains(flaw));
+    let in_whole_runs = [Flaw::TryHangs, Flaw::SlowRenewalsTwoAtATime];
+    let is_used = |flaw: &Flaw| in_whole_runs.contains(flaw) || CAUGHT.iter().any(|(_, flaws)| flaws.contains(flaw));
     wrong.extend(Flaw::ALL.iter().filter(|flaw| !is_used(flaw)).map(|flaw| format!("{flaw:?}: no case for this flaw")));
     let slow = NAMED.iter().filter(|(name, _)| cases[name].is_slow());
     wrong.extend(slow.map(|(name, _)| format!("{name}: the quick suite leaves it out")));

@@ -5,13 +5,14 @@ use super::variants::expect_stored;
 use crate::case::declare;
 use crate::context::{
     CaseContext, Client, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, eventually, expect_holders, list, now, release,
-    wait_for, waiters, within,
+    renew, wait_for, waiters, within,
 };
-use crate::delay::check_until;
-use crate::proxy::Action;
+use crate::delay::{check_until, late};
+use crate::proxy::{Action, Direction};
 use dlock_core::{AllGuard, Attempt, Effect, Lease, Locks, Release};
 use futures_util::future::join_all;
 use std::sync::Arc;
+use std::time::Duration;
 
 declare! {
     batches:
@@ -19,6 +20,7 @@ declare! {
     unanswered_request_for_many_locks_leaves_nothing [Can(Proxy)];
     unanswered_renewals_keep_their_leases [Can(Proxy), OwnTtl] => FailAsUnavailable;
     unanswered_release_hands_the_lock_over_once [Can(Proxy), Fifo, Waiters];
+    renewals_of_different_locks_overlap [Can(Proxy), OwnTtl];
 }
 
 /// A client combines the requests for more than eight locks.
@@ -219,4 +221,47 @@ async fn unanswered_release_hands_the_lock_over_once(context: CaseContext) {
         })
         .await;
     }
+}
+
+/// Renews all leases concurrently, and returns how long that took.
+async fn time_to_renew(leases: &[Arc<dyn Lease>]) -> Duration {
+    let began = now();
+    join_all(leases.iter().map(|lease| retry("renew", async || renew(lease).await))).await;
+    now().since(began)
+}
+
+/// A store with sessions is exempt, because one keep-alive renews all leases of a session.
+async fn renewals_of_different_locks_overlap(context: CaseContext) {
+    const LEASES: u32 = 8;
+    /// The longer delay is used only if the shorter one shows no overlap, which a busy server can cause.
+    const DELAYS: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(500)];
+    let proxy = context.proxy().await;
+    let client = context.client_through(&proxy).await;
+    let mut leases = Vec::new();
+    for number in 0..LEASES {
+        leases.push(acquire_now(&client, &context.request(&number.to_string())).await);
+    }
+    // Let the client open its connections and prepare its statements.
+    proxy.delay(Direction::Down, DELAYS[0]);
+    time_to_renew(&leases).await;
+
+    let mut seen = String::new();
+    for delay in DELAYS {
+        proxy.delay(Direction::Down, delay);
+        let mut single = Duration::MAX;
+        for lease in leases.chunks(1).take(3) {
+            single = single.min(time_to_renew(lease).await);
+        }
+        // A renewal may need several round trips. Count only whole ones, because the remainder is noise.
+        let round_trips = single.div_duration_f64(delay).floor().max(1.0);
+        let concurrent = time_to_renew(&leases).await;
+        // Any backend that saves the time of one renewal passes. A pool of two connections saves that of four.
+        if concurrent < delay.mul_f64(round_trips) * (LEASES - 1) {
+            proxy.heal().await;
+            join_all(leases.iter().map(release_after_fault)).await;
+            return;
+        }
+        seen = format!("with {delay:?} of latency, one took {single:.1?}, and {LEASES} took {concurrent:.1?}");
+    }
+    late(format!("the backend sends concurrent renewals one after another: {seen}"));
 }

@@ -5,6 +5,7 @@ use crate::context::{
     CaseContext, Client, OrFail, PATIENCE, acquire_now, answered, eventually, expect_held, inspect, joined, list,
     release, sleep, wait_for, waiters,
 };
+use dlock_core::backend::Attempt;
 use dlock_core::{FencingToken, LockInfo, LockKey, Locks, Mode, Release, Request};
 use futures_util::TryStreamExt;
 use std::collections::BTreeSet;
@@ -106,8 +107,21 @@ pub(super) const SIMILAR_KEYS: &[[&str; 2]] = &[
     ["aaca", "abab"],
 ];
 
+/// Takes a nested key before its parent. [`SIMILAR_KEYS`] has the opposite order.
+async fn take_child_before_parent(context: &CaseContext, client: &Client) {
+    let child = acquire_now(client, &context.request("parent/child")).await;
+    let request = context.request("parent");
+    let attempt = answered("try_acquire", || client.try_acquire(&request)).or_fail("try_acquire").await;
+    let Attempt::Acquired(parent) = attempt else {
+        panic!("the backend finds holders by a prefix search: the lock `parent/child` blocks the free lock `parent`");
+    };
+    release(&parent).await;
+    release(&child).await;
+}
+
 async fn keys_that_differ_in_any_byte_are_different_locks(context: CaseContext) {
     let client = context.client().await;
+    take_child_before_parent(&context, &client).await;
     let room = LockKey::MAX_BYTES - context.prefix().len();
     let long = format!("{}1", "x".repeat(room - 1));
     let longer = format!("{}2", "x".repeat(room - 1));

@@ -25,13 +25,15 @@ flaws! {
     AtMost32Permits, PermitWakeUpsAreMerged,
     // Keys.
     LowerCase, CutKey, SwallowedSlash, NestedKeys, EmojiAreEqual, KeysByChecksum, EscapedKeyCut, ListCutsLongKeys,
-    QueueNamedLikeALock,
+    QueueNamedLikeALock, HoldersFoundByPrefix,
     // Duration of leases.
     LongTtl, ShortTtl, TtlInWholeSeconds, TtlOverflows, TtlRoundedDown, RenewalsAddUp, RenewalNotStored,
     RenewalLastsLikeAQueueEntry, AnyReaderRenews, RenewTakesOver, RenewRevives, LateRenewRevives, RenewalIgnoresBreak,
     RenewalForgetsTheMode, ReadersShareAnExpiry, RenewsForever, LocksShareADeadline, ClientWallClock,
     NewWaiterExtendsTheHolder, TryShortensTheLease, TryTakesOverHalfway, ReadersShareTheLongestTtl,
-    RestartUndoesRenewals, QueueExpiresAfterTheLastJoin, KeyKeepsTheTtlOfTheQueueEntry,
+    RestartUndoesRenewals, QueueExpiresAfterTheLastJoin, KeyKeepsTheTtlOfTheQueueEntry, RenewalsOneAtATime,
+    // Not a bug: a backend that needs three round trips per renewal, on a pool of two connections, must pass.
+    SlowRenewalsTwoAtATime,
     // Holders that trust their lease for too long.
     ValidFromReply, RenewalValidFromReply, ValidFromTheStartOfTheWait, HandOverBelievedLonger, LateGrantBelieved,
     LostByReplyOnly, UnansweredRenewalExtends, AdoptionValidFromReply,

@@ -28,6 +28,7 @@ pub(super) struct Broken {
     /// Locked during a renewal, for [`Flaw::ReleaseWaitsForRenewals`].
     pub(super) renewing: tokio::sync::Mutex<()>,
     pub(super) connections: Connections,
+    pub(super) renewal_connections: Connections,
 }
 
 impl Broken {
@@ -98,6 +99,11 @@ impl Lease for Broken {
             return Ok(());
         }
         let _connection = self.connections.take(answer_by).await?;
+        let _renewal_connection = self.renewal_connections.take(answer_by).await?;
+        if self.has(Flaw::SlowRenewalsTwoAtATime) {
+            self.backend.inspect(self.request.key()).await?;
+            self.backend.inspect(self.request.key()).await?;
+        }
         let _renewing = self.renewing.lock().await;
         let extra = Duration::from_secs(if self.has(Flaw::RenewalIgnoresItsLimit) { 5 } else { 0 });
         let renewed = self.inner.renew(answer_by + extra).await;

@@ -45,6 +45,7 @@ impl LockBackend for Backend {
             std::thread::sleep(Duration::from_millis(3));
         }
         let is_blocked = match self.flaw {
+            Some(Flaw::HoldersFoundByPrefix) => self.inner.list(&format!("{}/", request.key())).next().await.is_some(),
             Some(Flaw::NestedKeys | Flaw::QueueNamedLikeALock) => {
                 self.finds_data_of_another_lock(request.key()).await?
             }

@@ -1,4 +1,4 @@
-//! [`Connections`]: a client's pool, for the bugs of waiters that keep a connection.
+//! [`Connections`]: a client's pool, for the bugs of waiters that keep a connection, and of renewals that queue.
 
 use super::Flaw;
 use dlock_core::{Clock, Error, ErrorKind, Moment, Result};
@@ -13,6 +13,16 @@ impl Connections {
         let count = match flaw {
             Some(Flaw::WaitsUseUpConnections) => 64,
             Some(Flaw::WaiterKeepsOneOfTenConnections) => 10,
+            _ => return Self(None),
+        };
+        Self(Some(Arc::new(Semaphore::new(count))))
+    }
+
+    /// Creates the pool that only renewals use.
+    pub(super) fn for_renewals(flaw: Option<Flaw>) -> Self {
+        let count = match flaw {
+            Some(Flaw::RenewalsOneAtATime) => 1,
+            Some(Flaw::SlowRenewalsTwoAtATime) => 2,
             _ => return Self(None),
         };
         Self(Some(Arc::new(Semaphore::new(count))))

@@ -54,6 +54,7 @@ pub(crate) struct Backend {
     cached_notes: Mutex<HashMap<LockKey, Option<Note>>>,
     connection_closed: Notify,
     connections: Connections,
+    renewal_connections: Connections,
     proxy: Option<Proxy>,
     /// Notified when a message from the server has arrived.
     pushed: Arc<Notify>,
@@ -91,6 +92,7 @@ impl Backend {
             cached_notes: Mutex::default(),
             connection_closed: Notify::new(),
             connections: Connections::new(flaw),
+            renewal_connections: Connections::for_renewals(flaw),
             proxy: proxy.cloned(),
             pushed: Arc::default(),
             has_failed: AtomicBool::new(false),
@@ -252,6 +254,7 @@ impl Backend {
             released: AtomicBool::new(false),
             renewing: tokio::sync::Mutex::default(),
             connections: self.connections.clone(),
+            renewal_connections: self.renewal_connections.clone(),
             inner,
         })
     }
