@@ -50,9 +50,10 @@ async fn during<T>(context: &CaseContext, refusal: &str, work: impl Future<Outpu
 
 /// The kinds of errors that a refusal may cause. A backend must know the refusals that its harness names.
 fn kinds_of(refusal: &str) -> &'static [ErrorKind] {
-    const KINDS: &[ErrorKind] =
+    const KNOWN: &[ErrorKind] = &[ErrorKind::Unavailable, ErrorKind::Unauthorized];
+    const UNKNOWN: &[ErrorKind] =
         &[ErrorKind::Unavailable, ErrorKind::Unauthorized, ErrorKind::Unexpected, ErrorKind::InvalidConfig];
-    if refusal == UNNAMED_REFUSAL { KINDS } else { &KINDS[..2] }
+    if refusal == UNNAMED_REFUSAL { UNKNOWN } else { KNOWN }
 }
 
 fn describe(refusal: &str) -> String {

@@ -110,7 +110,18 @@ impl Suite for Harness {
     }
 
     fn faults(&self) -> &'static [Fault] {
-        const FAULTS: &[Fault] = &[
+        const IN_MEMORY: &[Fault] = &[
+            Fault::Restart,
+            Fault::LoseData,
+            Fault::Purge,
+            Fault::Garbage,
+            Fault::Requests,
+            Fault::RecordStore,
+            Fault::LateRequests,
+            Fault::Password,
+            Fault::Tls,
+        ];
+        const IN_A_FILE: &[Fault] = &[
             Fault::Restart,
             Fault::LoseData,
             Fault::Purge,
@@ -122,10 +133,11 @@ impl Suite for Harness {
             Fault::Tls,
             Fault::Processes,
         ];
+        const WITH_SESSIONS: &[Fault] = &[Fault::Proxy, Fault::EndSession, Fault::Death, Fault::Restart];
         match (&self.sessions, &self.file) {
-            (Some(_), _) => &[Fault::Proxy, Fault::EndSession, Fault::Death, Fault::Restart],
-            (None, Some(_)) => FAULTS,
-            (None, None) => &FAULTS[..FAULTS.len() - 1],
+            (Some(_), _) => WITH_SESSIONS,
+            (None, Some(_)) => IN_A_FILE,
+            (None, None) => IN_MEMORY,
         }
     }
 
