@@ -51,10 +51,12 @@ const SHOW: &str = "
 const RENEW: &str = "
     if redis.call('HGET', KEYS[1], 'id') ~= ARGV[1] then return 0 end
     return redis.call('PEXPIRE', KEYS[1], ARGV[2])";
+/// `DEL` comes first, because a full Redis rejects `SET` unless the script has already written something.
 const REMOVE: &str = "
     if redis.call('HGET', KEYS[1], 'id') ~= ARGV[1] then return 0 end
+    redis.call('DEL', KEYS[1])
     redis.call('SET', KEYS[2], '', 'NX', 'PX', ARGV[2])
-    return redis.call('DEL', KEYS[1])";
+    return 1";
 
 fn script(source: &str, key: &LockKey, holder: &HolderId, time: Duration) -> redis::Cmd {
     let keys = [format!("lock:{}", key.as_str()), format!("ended:{}", holder.as_str()), "token".to_owned()];
