@@ -9,6 +9,8 @@ use std::{env, fs, io};
 const PAGES: [&str; 5] =
     ["README.md", "docs/CONCEPTS.md", "docs/SAFETY.md", "docs/PERFORMANCE.md", "docs/COMPATIBILITY.md"];
 const FOLDERS: [&str; 2] = ["docs/guides", "docs/reference"];
+/// This page is a part of the documentation of the module `backend`.
+const BACKEND_PAGE: &str = "dlock-core/src/backend/checklist.md";
 
 fn main() -> io::Result<()> {
     let mut pages = PAGES.map(PathBuf::from).to_vec();
@@ -79,6 +81,8 @@ fn rustdoc_link(text: &str, target: &str, page: &Path, pages: &[PathBuf]) -> io:
     let file = without_dots(&page.with_file_name(path));
     Ok(if pages.contains(&file) {
         format!("[{text}](crate::manual::{}{anchor})", module(&file))
+    } else if file == Path::new(BACKEND_PAGE) {
+        format!("[{text}](crate::backend{anchor})")
     } else if path.ends_with(".svg") {
         format!("[{text}](data:image/svg+xml,{})", percent_encoded(&read(&file)?))
     } else {

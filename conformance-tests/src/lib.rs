@@ -29,7 +29,8 @@
 //!
 //! Each case is a test, named after its group and requirement, for example `tokens::grow_after_a_release`. A case is
 //! ignored if the backend lacks a feature, or if the case could not check its requirement. The end of the run then says
-//! what the harness lacks, and lists the methods that were not checked.
+//! what the harness lacks, and lists the methods that were not checked. No case can detect mistakes such as eviction,
+//! so also go through the checklist in [`dlock_core::backend`].
 //!
 //! One mistake fails many cases. So a run ends with its most basic failure: what the case saw, the call under test, the
 //! requirement and the usual cause. Cases that fail in a step that they share, such as taking a free lock, are reported

@@ -13,6 +13,10 @@ use std::io::Write;
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex, PoisonError};
 
+/// A successful run prints this line.
+const CHECKLIST: &str =
+    "the suite can't detect every mistake, so also go through the checklist in the rustdoc of dlock_core::backend\n";
+
 /// Runs the suite as the `main` of a test target (`harness = false`), and accepts the arguments of `cargo test`, with
 /// at most one filter. With `--fail-fast`, the first failure ends the run, except for the cases that are more basic.
 ///
@@ -52,9 +56,11 @@ pub fn run<H: Harness>(backend: &str, make: impl FnOnce() -> Result<H, String>) 
     if !arguments.list {
         let has_stopped = fails_fast && conclusion.has_failed();
         let gaps = if has_stopped { String::new() } else { coverage::describe(&report.cases, &skipped) };
+        let has_passed = conclusion.num_passed > 0 && !conclusion.has_failed();
+        let checklist = if has_passed { CHECKLIST } else { "" };
         let _ = writeln!(
             std::io::stdout(),
-            "{gaps}{}conformance: {backend} {} passed, {} ignored, {} failed",
+            "{gaps}{checklist}{}conformance: {backend} {} passed, {} ignored, {} failed",
             report.explanation(),
             conclusion.num_passed,
             conclusion.num_ignored,

@@ -235,6 +235,18 @@ fn early_harness() -> Vec<String> {
     if is_right { Vec::new() } else { vec![format!("a wrong argument gave {output:?}")] }
 }
 
+/// Checks that a run points to the checklist if, and only if, it succeeds. Returns the runs that don't.
+fn misplaced_checklist() -> Vec<String> {
+    let check = |(harness, passes): (&str, bool)| {
+        let mut suite = std::process::Command::new(std::env::current_exe().unwrap());
+        suite.env(RUN, harness).env("DLOCK_CONFORMANCE_GROUPS", "tokens::grow_after_a_release");
+        let output = squeezed(&suite.output().unwrap().stdout);
+        let is_right = output.contains("checklist in the rustdoc of dlock_core::backend") == passes;
+        (!is_right).then(|| format!("only a successful run must point to the checklist: {output}"))
+    };
+    [("remote", true), ("TokenConstant", false)].into_iter().filter_map(check).collect()
+}
+
 fn main() -> ExitCode {
     match std::env::var(RUN).as_deref() {
         Ok("hangs" | "unknown-group") => return run("broken", || Ok(Broken::new(Some(Flaw::TryHangs), false, None))),
@@ -275,7 +287,15 @@ fn main() -> ExitCode {
     let (misses, mut wrong): (Vec<Miss>, Vec<String>) = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..AT_ONCE).map(|_| scope.spawn(work)).collect();
         let runs = if is_named("whole-runs") {
-            [misleading_runs(), early_harness(), false_passes(&cases), false_failure(&cases), shown_stores()].concat()
+            [
+                misleading_runs(),
+                early_harness(),
+                misplaced_checklist(),
+                false_passes(&cases),
+                false_failure(&cases),
+                shown_stores(),
+            ]
+            .concat()
         } else {
             Vec::new()
         };

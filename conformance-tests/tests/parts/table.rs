@@ -17,13 +17,12 @@ fn documentation_names_only_cases_that_exist() {
     let groups: Vec<_> = cases.iter().filter_map(|case| case.name.split("::").next()).collect();
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     for file in [
-        "docs/internals/BACKENDS.md",
+        "docs/guides/add-a-store.md",
         "docs/internals/RULES.md",
         "docs/internals/ARCHITECTURE.md",
         "docs/CONTRIBUTING.md",
     ] {
-        // The published crate does not contain this file.
-        let Ok(text) = std::fs::read_to_string(root.join(file)) else { continue };
+        let text = std::fs::read_to_string(root.join(file)).expect(file);
         for name in text.split('`').filter(|name| name.split("::").next().is_some_and(|group| groups.contains(&group)))
         {
             let is_case = name.ends_with("::") || !name.contains("::") || cases.iter().any(|case| case.name == name);

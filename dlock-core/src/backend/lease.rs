@@ -12,8 +12,8 @@ use tokio::sync::{Notify, SetOnce};
 
 /// The store's grant of a lock to one holder. A lease ends after its TTL unless it is renewed.
 ///
-/// The conformance suite tests every requirement of this trait. `docs/internals/RULES.md` explains the numbered rules,
-/// such as rule K1.
+/// The conformance suite tests the methods of this trait. It can't detect every mistake, so also go through the
+/// [checklist](crate::backend#checklist).
 #[async_trait]
 pub trait Lease: fmt::Debug + Send + Sync + 'static {
     /// The holder id. A waiter can receive a new id: see
@@ -57,6 +57,7 @@ pub trait Lease: fmt::Debug + Send + Sync + 'static {
     /// - If the store reports that the lease has ended, the backend immediately calls [`Deadline::end`].
     fn deadline(&self) -> &Deadline;
 
+    // Rules K1 and R4.
     /// Renews the lease for one TTL from now, and extends [`Lease::deadline`]. The new deadline counts from the time
     /// when the request was sent.
     ///
@@ -64,11 +65,12 @@ pub trait Lease: fmt::Debug + Send + Sync + 'static {
     ///   renewal never creates an entry.
     /// - In that case, call [`Deadline::mark_gone`], but only while
     ///   [`ReleaseState::is_held`](crate::ReleaseState::is_held). Otherwise, the holder's own release may have removed
-    ///   the entry (rule R4).
+    ///   the entry.
     /// - If the entry is gone, or if [`Deadline::extend`] returns `false`, return [`Deadline::error`].
     /// - The renewal returns no later than `answer_by`. If the connection hangs, the renewal fails with
-    ///   [`ErrorKind::Unavailable`] (rule K1). It may go on in a spawned task, so that a slow reply still extends the
-    ///   deadline.
+    ///   [`ErrorKind::Unavailable`]. It may go on in a spawned task, so that a slow reply still extends the deadline.
+    /// - Unless leases belong to a session, renewals of different leases must overlap: batch them, pipeline them, or
+    ///   use several connections. If they are sent one after another, a client with many locks can't renew in time.
     ///
     /// # Cancel safety
     /// Not cancel-safe.
@@ -82,16 +84,17 @@ pub trait Lease: fmt::Debug + Send + Sync + 'static {
     /// [`ErrorKind::Unavailable`]: crate::ErrorKind::Unavailable
     async fn renew(&self, answer_by: Moment) -> Result<()>;
 
+    // Rules K1, K3 and R4.
     /// Releases the lock.
     ///
     /// - The release is idempotent, and removes only the entry of this holder. If another client has acquired the lock
     ///   in the meantime, the release returns [`Release::AlreadyLost`].
     /// - If a repeated release finds no entry, it returns `Released`, because the first release probably removed the
-    ///   entry. After the deadline, such a release returns `AlreadyLost` instead, because the lease may have expired
-    ///   (rule R4). [`ReleaseState`](crate::ReleaseState) implements this rule for you.
-    /// - The release returns no later than `answer_by`, even if the connection hangs (rule K1). If possible, the same
-    ///   request grants the lock to the next waiter.
-    /// - The release does not wait for a renewal that hangs (rule K3).
+    ///   entry. After the deadline, such a release returns `AlreadyLost` instead, because the lease may have expired.
+    ///   [`ReleaseState`](crate::ReleaseState) implements this rule for you.
+    /// - The release returns no later than `answer_by`, even if the connection hangs. If possible, the same request
+    ///   grants the lock to the next waiter.
+    /// - The release does not wait for a renewal that hangs.
     ///
     /// # Cancel safety
     /// Not cancel-safe.
@@ -100,13 +103,14 @@ pub trait Lease: fmt::Debug + Send + Sync + 'static {
     /// Fails if the store could not be reached. Retry the release, or let the lease expire.
     async fn release(&self, answer_by: Moment) -> Result<Release>;
 
+    // Rule P1.
     /// Ends an exclusive lease, but leaves the lock in the store for at least the TTL of `request`, with the label of
     /// `request`. The lock stays even if this process exits. Returns `None` if the lease had already ended.
     ///
     /// - The lock is never free in between, and waiters keep their places.
     /// - A repeated call with the same request returns the same result.
     /// - A late renewal or release of this lease does not affect the parked lock. A late request to acquire this lease
-    ///   has no effect, as after [`withdraw`](crate::LockBackend::withdraw) (rule P1).
+    ///   has no effect, as after [`withdraw`](crate::LockBackend::withdraw).
     ///
     /// # Cancel safety
     /// Not cancel-safe.
@@ -127,8 +131,9 @@ pub enum Release {
     AlreadyLost,
 }
 
-/// The time at which a holder must treat a lease as expired: `sent + ttl - drift(ttl)` (rule V1). `sent` is the moment
-/// when the client sent the request.
+// Rule V1.
+/// The time at which a holder must treat a lease as expired: `sent + ttl - drift(ttl)`. `sent` is the moment when the
+/// client sent the request.
 pub fn valid_until(sent: Moment, ttl: Duration) -> Moment {
     sent + ttl.saturating_sub(drift(ttl))
 }
@@ -239,8 +244,9 @@ impl Deadline {
         self.0.others.iter().map(Self::at).fold(own, Moment::min)
     }
 
+    // Rule V3.
     /// Moves the deadline to `to`, but never to an earlier moment. Returns `false` if the lease has already ended by
-    /// `now`: a late renewal must not revive it (rule V3).
+    /// `now`: a late renewal must not revive it.
     pub fn extend(&self, now: Moment, to: Moment) -> bool {
         let extended = self.0.at.fetch_update(Ordering::AcqRel, Ordering::Acquire, |at| {
             (now.as_nanos() < at).then(|| at.max(to.as_nanos()))

@@ -9,7 +9,11 @@
 //! `examples/short-backend` in the repository implements the last two traits on a real server.
 //!
 //! A [`Driver`] with a [`StoreTable`] gives the backend its URLs. [`input`] reads TLS settings, secrets and files. The
-//! `dlock-conformance` crate tests the backend. `docs/internals/BACKENDS.md` in the repository is the guide.
+//! `dlock-conformance` crate tests the backend. For a step-by-step guide, see `dlocks::manual::add_a_store`.
+//!
+//! Every backend must use the [error kinds](#error-kinds) below, and meet the [checklist](#checklist).
+//!
+#![doc = include_str!("checklist.md")]
 
 mod arc;
 pub(crate) mod cancel;
@@ -62,10 +66,11 @@ use std::time::Duration;
 ///
 /// If your store has no built-in locks but supports compare-and-swap, implement
 /// [`RecordStore`](crate::record::RecordStore) instead. Otherwise, start from `examples/short-backend` in the
-/// repository, which `docs/internals/BACKENDS.md` explains.
+/// repository, which `dlocks::manual::add_a_store` explains.
 ///
-/// The conformance suite tests every requirement of this trait. `docs/internals/RULES.md` explains the numbered rules,
-/// such as rule E6.
+/// The conformance suite tests the methods of this trait, except `diagnose` and `liveness_fd`. It can't detect every
+/// mistake, so also go through the [checklist](crate::backend#checklist). Choose each error from the
+/// [table of error kinds](crate::backend#error-kinds).
 ///
 /// **These rules apply to calls that may change the store** (`try_acquire`, `acquire`, `withdraw`, `break_lock`,
 /// `adopt`, `prolong`, `prolong_at_least`, and a lease's `renew`, `release` and `park`):
@@ -113,6 +118,7 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     /// holders and the request counts. A backend that can't do that refuses the request in the same way.
     async fn try_acquire(&self, request: &Request) -> Result<Attempt>;
 
+    // Rules E5, E6, R1 and R2.
     /// Waits until the lock is granted or the request's [`cancel`](Request::cancel) fires.
     ///
     /// **Without a queue in the store**, repeat [`try_acquire`](LockBackend::try_acquire) with pauses:
@@ -128,21 +134,21 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     /// - If [`Capabilities::fifo`] is `true`, waiters get the lock in order of arrival. Otherwise, every client must
     ///   still have an equal chance of getting a released lock. A backend must not prefer the waiters of its own
     ///   client.
-    /// - The returned lease's deadline is never later than its expiry in the store (rule E6).
+    /// - The returned lease's deadline is never later than its expiry in the store.
     /// - The backend calls [`Request::report_queued`] each time the store confirms the queue entry.
     /// - When `cancel` fires, the backend removes the queue entry and returns [`Attempt::Held`] within `op_timeout`. If
     ///   the store grants the lock before the backend has removed the entry, the backend may return
     ///   [`Attempt::Acquired`]. `dlock-core` then releases the lease if no task needs it.
     /// - Without a session, a queue entry expires after the request's TTL or 15 s, whichever is shorter. The waiter
-    ///   refreshes it (rule E5).
+    ///   refreshes it.
     /// - A crashed client sends no notification. A waiter must therefore also query the store whenever a lease or a
     ///   queue entry ahead of it expires.
     /// - When a waiter leaves the queue, the waiters behind it get the lock unless a holder blocks them.
     /// - After a retryable error, `dlock-core` calls `acquire` again with the same request. The backend then finds the
     ///   queue entry by its holder id. If the entry is gone and [`Request::was_queued`] is `true`, the backend calls
-    ///   [`Request::restart_with_new_id`] and then rejoins the queue (rule R2).
+    ///   [`Request::restart_with_new_id`] and then rejoins the queue.
     /// - After a call to [`withdraw`](LockBackend::withdraw), `dlock-core` never calls `acquire` for the same holder id
-    ///   again (rule R1).
+    ///   again.
     ///
     /// # Cancel safety
     /// Not cancel-safe.
@@ -151,11 +157,11 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     /// The same errors as [`try_acquire`](LockBackend::try_acquire).
     async fn acquire(&self, request: &Request) -> Result<Attempt>;
 
+    // Rule R3.
     /// Removes the queue entry or lease that the request created in the store. The call is idempotent.
     ///
     /// An earlier request for the same acquisition may reach the store after this call. Such a request must have no
-    /// effect (rule R3). The store must ignore such requests for at least one TTL, whether or not `withdraw` found
-    /// an entry.
+    /// effect. The store must ignore such requests for at least one TTL, whether or not `withdraw` found an entry.
     ///
     /// # Cancel safety
     /// Not cancel-safe.
@@ -183,10 +189,11 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     ///   one.
     fn list(&self, prefix: &str) -> BoxStream<'static, Result<LockInfo>>;
 
+    // Rule R3.
     /// Removes a holder or waiter from the lock, even one that is not a dlock client.
     ///
     /// - The old holder notices the loss at its next renewal, if not sooner. A delayed acquire request from this holder
-    ///   must not restore the lease, even if it arrives 16 s later (rule R3).
+    ///   must not restore the lease, even if it arrives 16 s later.
     /// - If the lock has no holder or waiter with this id, the call returns `false` and changes nothing.
     ///
     /// # Cancel safety
@@ -238,8 +245,9 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
         Err(parked::cannot_park())
     }
 
+    // Rule P6.
     /// Like [`prolong`](LockBackend::prolong), but a lock that has more time than the TTL of `request` keeps that time.
-    /// A step under a ticket calls this method, and then treats the lock as held for that TTL (rule P6).
+    /// A step under a ticket calls this method, and then treats the lock as held for that TTL.
     ///
     /// - The call does not undo a `prolong` that runs at the same time.
     /// - If a request of `park`, `prolong` or `adopt` was sent before this call and arrives after it, the lock still

@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use futures_core::stream::BoxStream;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+// Rule N1.
 /// Keeps [`Note`]s. A backend declares this ability with [`LockBackend::notes`](super::LockBackend::notes).
 ///
 /// 1. Notes and locks are separate. No lock has an effect on a note, whatever its key, and no listing of locks shows a
@@ -15,7 +16,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 ///    the rights for the locks under a prefix should also cover its notes.
 ///
 /// dlock never removes a note, and never writes an earlier text again. So a late request finds another text, and has no
-/// effect (rule N1).
+/// effect.
 ///
 /// The methods need no time limit. dlock drops a future that takes too long, and later calls must still work.
 #[async_trait]

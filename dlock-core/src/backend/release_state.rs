@@ -4,7 +4,8 @@ use crate::types::mutex::locked;
 use crate::{Clock, Deadline, Release, Result};
 use std::sync::Mutex;
 
-/// Remembers the result of releasing a lease, so that a repeated release returns the same result (rule R4).
+// Rule R4.
+/// Remembers the result of releasing a lease, so that a repeated release returns the same result.
 #[derive(Debug, Default)]
 pub struct ReleaseState(Mutex<ReleaseProgress>);
 

@@ -5,8 +5,9 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
 use std::sync::Mutex;
 
+// Rule T4.
 /// A single attempt, for example to connect, whose result all callers get. Each caller polls it. With a mutex in its
-/// place, a caller that is no longer polled would block the others (rule T4).
+/// place, a caller that is no longer polled would block the others.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct SharedAttempt<T>(Mutex<Option<Shared<BoxFuture<'static, T>>>>);

@@ -8,8 +8,9 @@ use crate::Mode;
 pub enum Standing {
     /// The entry holds the lock.
     Holds,
+    // Rule Q2.
     /// The entry waits for an earlier entry, whose index is `behind`. When the earlier entry disappears, the waiter
-    /// reads the queue again. If the lock has N permits, the waiter watches the N entries before its own (rule Q2).
+    /// reads the queue again. If the lock has N permits, the waiter watches the N entries before its own.
     Waits {
         /// The index of the nearest earlier entry that blocks this entry.
         behind: usize,

@@ -19,7 +19,7 @@ impl Harness for FolderHarness {
     }
 
     fn faults(&self) -> &'static [Fault] {
-        // A store on a server also needs `Fault::Proxy`: see docs/internals/BACKENDS.md.
+        // A store on a server also needs `Fault::Proxy`: see docs/guides/add-a-store.md.
         &[Fault::Purge, Fault::RecordStore]
     }
 

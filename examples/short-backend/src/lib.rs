@@ -1,5 +1,5 @@
 //! A short backend that implements [`LockBackend`] and [`Lease`]: exclusive locks on Redis, with waiters that poll.
-//! `docs/internals/BACKENDS.md` walks through it. For real work, use `dlock-redis`.
+//! `docs/guides/add-a-store.md` walks through it. For real work, use `dlock-redis`.
 //!
 //! | key in Redis | value | expires |
 //! |---|---|---|

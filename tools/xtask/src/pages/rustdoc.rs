@@ -9,11 +9,12 @@ pub(super) fn dead_links(pages: &Path) -> TaskResult<Vec<String>> {
     links::dead(pages, "html", parse)
 }
 
-/// Finds the examples of `dlocks` that name a crate which an application can't import. The module `backend` is not for
-/// applications.
+/// Finds the examples of `dlocks` that name a crate which an application can't import. The module `backend` and its guide
+/// are not for applications.
 pub(super) fn examples_with_inner_crates(pages: &Path) -> TaskResult<Vec<String>> {
     let mut problems = Vec::new();
-    for page in files(pages, "html")?.into_iter().filter(|page| !page.starts_with("backend")) {
+    let is_for_authors = |page: &Path| page.starts_with("backend") || page.starts_with("manual/add_a_store");
+    for page in files(pages, "html")?.into_iter().filter(|page| !is_for_authors(page)) {
         let html = read(&pages.join(&page))?;
         let mut examples = html.split("rust-example-rendered").skip(1).filter_map(|rest| rest.split("</pre>").next());
         if examples.any(|example| example.contains("dlock_core")) {
@@ -71,7 +72,11 @@ mod tests {
     #[test]
     fn only_the_examples_for_backends_may_name_the_core() {
         let example = "<pre class=\"rust rust-example-rendered\"><code>dlock_core::Locks</code></pre>";
-        let folder = folder_with(&[("struct.Lock.html", example), ("backend/index.html", example)]);
+        let folder = folder_with(&[
+            ("struct.Lock.html", example),
+            ("backend/index.html", example),
+            ("manual/add_a_store/index.html", example),
+        ]);
         let found = super::examples_with_inner_crates(folder.path()).unwrap();
         assert!(matches!(&found[..], [one] if one.contains("struct.Lock.html")), "{found:?}");
     }
