@@ -157,7 +157,7 @@ pub trait Harness: Debug + Send + Sync + 'static {
         Err(missing("leftovers"))
     }
 
-    /// Returns how many requests the store has answered so far.
+    /// Returns how many requests the store has served so far.
     ///
     /// # Errors
     /// Fails if the requests can't be counted.
@@ -222,8 +222,8 @@ pub trait Harness: Debug + Send + Sync + 'static {
         Ok(None)
     }
 
-    /// Makes the store answer writes with an error if `is_on`, and accept them again otherwise, as with full memory or
-    /// a revoked right. Return when the change applies to all connected clients. `refusal` is one of
+    /// Makes the store reject writes with an error if `is_on`, and accept them again otherwise, as with full memory or
+    /// a revoked permission. Return when the change applies to all connected clients. `refusal` is one of
     /// [`Harness::refusals`].
     ///
     /// The suite first calls this method with `false`, and then connects the clients that will be refused. No other
@@ -255,7 +255,7 @@ pub trait Harness: Debug + Send + Sync + 'static {
     /// one request while it connects. The connection attempt must finish within `op_timeout`.
     ///
     /// # Errors
-    /// Fails if the client can't connect. If the proxy refuses connections or does not answer, the error must be
+    /// Fails if the client can't connect. If the proxy refuses connections or does not respond, the error must be
     /// [`ErrorKind::Unavailable`].
     async fn proxied_client(&self, proxy: &Proxy, op_timeout: Duration) -> Result<Arc<dyn LockBackend>> {
         let store = self.record_store().await?;
@@ -274,8 +274,8 @@ pub trait Harness: Debug + Send + Sync + 'static {
         Err(missing("client_with_password"))
     }
 
-    /// Connects a client over TLS with the correct password. The server's certificate is signed by an unknown
-    /// authority, so the client must reject it.
+    /// Connects a client over TLS with the correct password. The server's certificate is signed by an unknown CA, so
+    /// the client must reject it.
     ///
     /// # Errors
     /// [`ErrorKind::Unauthorized`] or [`ErrorKind::Unavailable`].

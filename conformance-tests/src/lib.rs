@@ -23,8 +23,8 @@
 //! If your store has a server, add `Fault::Proxy`, return [`Proxy::any_protocol`] from [`Harness::proxy`], and
 //! implement [`Harness::proxied_client`]. The suite then injects faults into your real connections. If your backend is
 //! a [`RecordStore`](dlock_core::record::RecordStore), also add `Fault::RecordStore` and implement
-//! [`Harness::record_store`]. With [`Harness::refuse_writes`], the suite checks that your backend never takes an error
-//! of the store for an answer. For a [`SessionStore`](dlock_core::session::SessionStore), implement
+//! [`Harness::record_store`]. With [`Harness::refuse_writes`], the suite checks that your backend never mistakes an
+//! error of the store for a result. For a [`SessionStore`](dlock_core::session::SessionStore), implement
 //! [`Harness::session_store`].
 //!
 //! Each case is a test, named after its group and requirement, for example `tokens::grow_after_a_release`. A case is
@@ -36,7 +36,7 @@
 //! requirement and the usual cause. Cases that fail in a step that they share, such as taking a free lock, are reported
 //! once, with the cause of that step.
 //!
-//! A wrong result fails its case for good. If only a time limit has run out, the message begins with `[delay]`.
+//! A case that sees a wrong result is never repeated. If only a timeout has expired, the message begins with `[delay]`.
 //! Requests and waits that are not about time may take 30 s. If threads have waited for a CPU during a tenth of such a
 //! case, the suite says so on standard error, and repeats the case once, alone. If that happens often, lower
 //! [`Harness::cases_at_once`].

@@ -35,12 +35,12 @@ impl Step {
             ),
             Step::Call => (
                 "a call succeeds while the store is healthy",
-                "The error above names the call. The backend sends a request that the store refuses, misreads the \
+                "The error above names the call. The backend sends a request that the store rejects, misreads the \
                  reply, or has lost an entry that it still needs.",
             ),
             Step::Return => (
                 "each call returns",
-                "The backend waits for a reply, a connection or a mutex without a time limit. Each call must end \
+                "The backend waits for a reply, a connection or a mutex without a timeout. Each call must end \
                  within its request's `op_timeout`.",
             ),
             Step::TakeFree => (
@@ -66,16 +66,16 @@ impl Step {
             Step::ReportWait => (
                 "`acquire` reports that it waits",
                 "`acquire` does not call `Request::report_queued`. A backend without a queue must call it too, \
-                 whenever the store answers that the lock is held.",
+                 whenever the store responds that the lock is held.",
             ),
             Step::ShowWaiters => (
                 "`inspect` shows each waiter",
-                "`acquire` does not add its queue entry or loses it, `inspect` leaves it out, or the waiter got a \
+                "`acquire` does not add its queue entry or loses it, `inspect` omits it, or the waiter got a \
                  lock that is held.",
             ),
             Step::KeepWaiting => (
                 "`acquire` waits until it has the lock or is cancelled",
-                "`acquire` has a time limit of its own, or returns the result of a single try.",
+                "`acquire` has a timeout of its own, or returns the result of a single attempt.",
             ),
             Step::Grant => (
                 "a waiter gets the lock once its holder is gone",
@@ -84,7 +84,7 @@ impl Step {
             ),
             Step::FailAsUnavailable => (
                 "a call fails as `Unavailable` if its connection fails",
-                "The backend gives a timeout or a broken connection another `ErrorKind`, or takes it for an answer.",
+                "The backend gives a timeout or a broken connection another `ErrorKind`, or mistakes it for a result.",
             ),
             Step::Recover => (
                 "a repeated call succeeds after a fault",

@@ -12,7 +12,7 @@ pub struct Capabilities {
     pub shared: bool,
     /// Whether the backend supports permit locks.
     pub permits: bool,
-    /// Whether waiters get the lock in order of arrival.
+    /// Whether waiters get the lock in order of arrival (FIFO).
     pub fifo: bool,
     /// How a waiter learns that it has been granted the lock.
     pub wake: Wake,
@@ -39,7 +39,7 @@ pub struct Capabilities {
 
 impl Capabilities {
     /// The least that a backend can offer: exclusive locks that expire on their own, and waiters that poll once a
-    /// second. Name only what your store does better:
+    /// second. Override only the fields in which your store does better:
     ///
     /// ```
     /// use dlock_core::backend::Capabilities;
@@ -107,8 +107,8 @@ pub struct TokenSurvives {
     pub data_loss: bool,
 }
 
-/// The fields that `inspect` and `list` report. The holders in the answer to a failed try have them too: see
-/// [`Attempt::Held`](crate::Attempt::Held) and [`TryEnqueue::Held`](crate::session::TryEnqueue::Held).
+/// The fields that `inspect` and `list` report. The holders that `try_acquire` returns for a held lock have them too:
+/// see [`Attempt::Held`](crate::Attempt::Held) and [`TryEnqueue::Held`](crate::session::TryEnqueue::Held).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct InspectFields {
     /// The holder's label and mode.

@@ -52,7 +52,7 @@ pub trait Lease: fmt::Debug + Send + Sync + 'static {
     /// The time at which the holder must treat the lease as expired. All leases of a session share one deadline.
     ///
     /// - No other client can get the lock before the deadline. To calculate the deadline, read the clock before you
-    ///   send the request, not after the reply: see [`valid_until`].
+    ///   send the request, not after the response: see [`valid_until`].
     /// - Once the deadline has passed, [`Deadline::extend`] can't extend it.
     /// - If the store reports that the lease has ended, the backend immediately calls [`Deadline::end`].
     fn deadline(&self) -> &Deadline;
@@ -68,7 +68,8 @@ pub trait Lease: fmt::Debug + Send + Sync + 'static {
     ///   the entry.
     /// - If the entry is gone, or if [`Deadline::extend`] returns `false`, return [`Deadline::error`].
     /// - The renewal returns no later than `answer_by`. If the connection hangs, the renewal fails with
-    ///   [`ErrorKind::Unavailable`]. It may go on in a spawned task, so that a slow reply still extends the deadline.
+    ///   [`ErrorKind::Unavailable`]. It may continue in a spawned task, so that a slow response still extends the
+    ///   deadline.
     /// - Unless leases belong to a session, renewals of different leases must overlap: batch them, pipeline them, or
     ///   use several connections. If they are sent one after another, a client with many locks can't renew in time.
     ///
@@ -255,7 +256,7 @@ impl Deadline {
         extended.is_ok()
     }
 
-    /// Ends the lease for good. If the lease has already ended, the first cause is kept.
+    /// Ends the lease permanently. If the lease has already ended, the first cause is kept.
     pub fn end(&self, cause: LostCause) {
         // Set the cause first, because a lease that has ended without a cause is treated as expired.
         let _known = self.0.cause.set(cause);

@@ -1,4 +1,4 @@
-//! For authors of backends: all that you need to add a store. Applications don't need this module.
+//! For authors of backends: everything that you need to add a store. Applications don't need this module.
 //!
 //! | your store has | implement | and get a backend from |
 //! |---|---|---|
@@ -76,8 +76,8 @@ use std::time::Duration;
 /// `adopt`, `prolong`, `prolong_at_least`, and a lease's `renew`, `release` and `park`):
 ///
 /// - `dlock-core` never drops the futures of these calls before they complete.
-/// - Each call has a time limit, even if the connection hangs. For `renew` and `release`, the limit is `answer_by`. For
-///   `break_lock`, it is 5 s. For all other calls, it is `op_timeout`.
+/// - Each call returns in time, even if the connection hangs: `renew` and `release` by `answer_by`, `break_lock` within
+///   5 s, and all other calls within `op_timeout`.
 /// - If the connection hangs, the call fails with [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable). If the
 ///   request may have been sent, the error has [`Effect::Unknown`].
 ///
@@ -115,18 +115,21 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// Fails if the store could not be reached. Also fails if a permit meets another mode: see
     /// [`Mode::agrees_with`](crate::Mode::agrees_with). If the limits of permits differ, the smallest one among the
-    /// holders and the request counts. A backend that can't do that refuses the request in the same way.
+    /// holders and the request applies. A backend that can't do that rejects the request in the same way.
     async fn try_acquire(&self, request: &Request) -> Result<Attempt>;
 
     // Rules E5, E6, R1 and R2.
     /// Waits until the lock is granted or the request's [`cancel`](Request::cancel) fires.
     ///
-    /// **Without a queue in the store**, repeat [`try_acquire`](LockBackend::try_acquire) with pauses:
+    /// **Without a queue in the store**, repeat [`try_acquire`](LockBackend::try_acquire), and sleep between the
+    /// attempts:
     ///
-    /// - Call [`Request::report_queued`] after each answer that the lock is held. Otherwise, dlock takes the wait for
-    ///   an outage.
-    /// - Let `cancel` end only the pause, and then return the last [`Attempt::Held`]. A try in flight may get the lock.
-    /// - If the store refuses the holder id because it was broken, call [`Request::restart_with_new_id`].
+    /// - Call [`Request::report_queued`] after each response that the lock is held. Otherwise, dlock mistakes the wait
+    ///   for an outage.
+    /// - Let `cancel` end only the sleep, and then return the last [`Attempt::Held`]. An attempt in flight may get the
+    ///   lock.
+    /// - If the store rejects the holder id because `break_lock` has removed that holder, call
+    ///   [`Request::restart_with_new_id`].
     ///
     /// **With a queue**, all of the following applies. The first three points also apply without one.
     ///
@@ -184,7 +187,7 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     ///
     /// - A lock that is held throughout the listing appears exactly once.
     /// - The prefix is matched literally, without wildcards.
-    /// - The time that the caller spends on an item counts towards no time limit.
+    /// - The time that the caller spends on an item does not count towards any timeout.
     /// - If the data of a lock can't be decoded, the stream returns an error for this lock, and continues with the next
     ///   one.
     fn list(&self, prefix: &str) -> BoxStream<'static, Result<LockInfo>>;
@@ -204,7 +207,8 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     async fn break_lock(&self, key: &LockKey, holder: &HolderId) -> Result<bool>;
 
     /// Whether the backend implements [`Lease::park`], [`adopt`](LockBackend::adopt) and
-    /// [`prolong`](LockBackend::prolong).
+    /// [`prolong`](LockBackend::prolong). A *parked* lock stays in the store although no process renews it. Tickets and
+    /// `at_least` need that.
     fn can_park(&self) -> bool {
         false
     }
@@ -247,7 +251,7 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
 
     // Rule P6.
     /// Like [`prolong`](LockBackend::prolong), but a lock that has more time than the TTL of `request` keeps that time.
-    /// A step under a ticket calls this method, and then treats the lock as held for that TTL.
+    /// A pipeline step that runs under a ticket calls this method, and then treats the lock as held for that TTL.
     ///
     /// - The call does not undo a `prolong` that runs at the same time.
     /// - If a request of `park`, `prolong` or `adopt` was sent before this call and arrives after it, the lock still
@@ -269,7 +273,8 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
         self.prolong(&request.clone().with_ttl(time).with_op_timeout(answer_by.since(clock.now())), parked).await
     }
 
-    /// The store's notes, which jobs need. `None` if it keeps none.
+    /// The store's notes: short texts that never expire, in which jobs keep their history. `None` if the store does not
+    /// support them.
     fn notes(&self) -> Option<&dyn NoteStore> {
         None
     }

@@ -7,18 +7,19 @@ use futures_core::stream::BoxStream;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 // Rule N1.
-/// Keeps [`Note`]s. A backend declares this ability with [`LockBackend::notes`](super::LockBackend::notes).
+/// Keeps [`Note`]s: short texts, such as a job's history. A backend declares this ability with
+/// [`LockBackend::notes`](super::LockBackend::notes).
 ///
 /// 1. Notes and locks are separate. No lock has an effect on a note, whatever its key, and no listing of locks shows a
 ///    note.
 /// 2. A note never expires. It outlives its client, and every clean-up of idle records.
 /// 3. Names that differ in any byte identify different notes. A name begins with the client's prefix, as a key does, so
-///    the rights for the locks under a prefix should also cover its notes.
+///    the permissions for the locks under a prefix should also cover its notes.
 ///
 /// dlock never removes a note, and never writes an earlier text again. So a late request finds another text, and has no
 /// effect.
 ///
-/// The methods need no time limit. dlock drops a future that takes too long, and later calls must still work.
+/// The methods need no timeout. dlock drops a future that takes too long, and later calls must still work.
 #[async_trait]
 pub trait NoteStore: Send + Sync {
     /// Reads a note. The result reflects every confirmed write. The call creates nothing.

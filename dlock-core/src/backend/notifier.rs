@@ -16,7 +16,7 @@ pub struct WaiterNotifier {
 }
 
 impl WaiterNotifier {
-    /// Creates a notifier that also tells a holder at once when its lock is broken.
+    /// Creates a notifier that also notifies a holder immediately when its lock is broken.
     pub(crate) fn with_holders() -> Self {
         Self { holders: Some(Arc::default()), ..Self::default() }
     }

@@ -4,7 +4,7 @@
 //! | key in Redis | value | expires |
 //! |---|---|---|
 //! | `lock:KEY` | the holder's id, token and label | with the lease |
-//! | `ended:ID` | nothing; it refuses late requests with this holder id | after a minute or more |
+//! | `ended:ID` | nothing; it rejects late requests with this holder id | after a minute or more |
 //! | `token` | the last fencing token of all locks | never |
 //!
 //! It does not survive the loss of these keys:
@@ -29,9 +29,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The pause between two tries of a waiter.
+/// A waiter's poll interval.
 const POLL: Duration = Duration::from_millis(50);
-/// How long the store refuses the id of a holder that was removed. `break_lock` needs at least 16 s.
+/// How long the store rejects the id of a holder that was removed. `break_lock` needs at least 16 s.
 const REMEMBER: Duration = Duration::from_secs(60);
 
 // Each script checks and changes a lock in one atomic step. Its keys are `lock:KEY`, `ended:ID` and `token`. Its
@@ -92,10 +92,10 @@ pub struct ShortBackend {
 }
 
 impl ShortBackend {
-    /// Connects to a URL such as `redis://127.0.0.1:6379`. `op_timeout` limits the calls without a limit of their own.
+    /// Connects to a URL such as `redis://127.0.0.1:6379`. `op_timeout` applies to calls that have no other timeout.
     ///
     /// # Errors
-    /// Fails if the URL or its password is wrong, or if the server does not answer in time.
+    /// Fails if the URL or its password is wrong, or if the server does not respond in time.
     pub async fn connect(url: &str, op_timeout: Duration) -> Result<Self> {
         let backend = Self { server: Arc::new(Server::new(url)?), op_timeout };
         backend.server.send::<()>(&cmd("PING"), backend.answer_by()).await?;
@@ -106,7 +106,7 @@ impl ShortBackend {
         self.clock().now() + self.op_timeout
     }
 
-    /// `SCAN` may return a key twice, and would take a prefix for a pattern.
+    /// `SCAN` may return a key twice, and would mistake a prefix for a pattern.
     async fn keys(&self, prefix: &str) -> Result<BTreeSet<LockKey>> {
         let mut keys = BTreeSet::new();
         let mut cursor = 0;
@@ -162,7 +162,7 @@ impl LockBackend for ShortBackend {
     async fn acquire(&self, request: &Request) -> Result<Attempt> {
         let clock = self.clock();
         loop {
-            // `cancel` does not interrupt a try, because the store may be granting the lock.
+            // `cancel` does not interrupt an attempt, because the store may be granting the lock.
             let info = match self.try_acquire(request).await? {
                 Attempt::Held(info) => info,
                 acquired => return Ok(acquired),
@@ -170,7 +170,7 @@ impl LockBackend for ShortBackend {
             if info.is_held() {
                 request.report_queued(Some(info.clone()));
             } else {
-                // The lock is free, so the store has refused this id: somebody broke a grant whose reply was lost.
+                // The lock is free, so the store has rejected this id: somebody broke a grant whose reply was lost.
                 request.restart_with_new_id();
             }
             if clock.timeout_at(clock.now() + POLL, request.cancel().fired()).await.is_some() {
@@ -182,7 +182,7 @@ impl LockBackend for ShortBackend {
     async fn withdraw(&self, request: &Request) -> Result<()> {
         let answer_by = self.clock().now() + request.op_timeout();
         let id = request.holder();
-        // The request to acquire the lock may still be in flight, so refuse its id first.
+        // The request to acquire the lock may still be in flight, so block its id first.
         let time = millis(request.ttl().get().max(REMEMBER));
         let refuse = cmd("SET").arg(format!("ended:{}", id.as_str())).arg("").arg("PX").arg(time).clone();
         self.server.send::<()>(&refuse, answer_by).await?;
