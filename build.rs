@@ -10,7 +10,7 @@ const PAGES: [&str; 5] =
     ["README.md", "docs/CONCEPTS.md", "docs/SAFETY.md", "docs/PERFORMANCE.md", "docs/COMPATIBILITY.md"];
 const FOLDERS: [&str; 2] = ["docs/guides", "docs/reference"];
 /// This page is a part of the documentation of the module `backend`.
-const BACKEND_PAGE: &str = "dlock-core/src/backend/checklist.md";
+const BACKEND_PAGE: &str = "dlock-core/src/backend_checklist.md";
 
 fn main() -> io::Result<()> {
     let mut pages = PAGES.map(PathBuf::from).to_vec();

@@ -13,7 +13,7 @@
 //!
 //! Every backend must use the [error kinds](#error-kinds) below, and meet the [checklist](#checklist).
 //!
-#![doc = include_str!("checklist.md")]
+#![doc = include_str!("../backend_checklist.md")]
 
 mod arc;
 pub(crate) mod cancel;

@@ -2,7 +2,8 @@
 
 use async_trait::async_trait;
 use dlock_conformance::{AnyPurge, AnyRecordStore, Fault, Harness, Proxy, any_store, run};
-use dlock_core::{LockBackend, LockKey, Result};
+use dlock_core::backend::LockBackend;
+use dlock_core::{LockKey, Result};
 use outside_backend::{Folder, FolderBackend};
 use std::process::ExitCode;
 use std::sync::Arc;

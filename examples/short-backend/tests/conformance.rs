@@ -2,7 +2,8 @@
 
 use async_trait::async_trait;
 use dlock_conformance::{Fault, Harness, Proxy, run};
-use dlock_core::{LockBackend, LockKey, LocksBuilder, Result};
+use dlock_core::backend::LockBackend;
+use dlock_core::{LockKey, LocksBuilder, Result};
 use dlock_fixtures::{RedisOptions, RedisServer};
 use short_backend::ShortBackend;
 use std::process::ExitCode;

@@ -9,8 +9,8 @@ pub(super) fn dead_links(pages: &Path) -> TaskResult<Vec<String>> {
     links::dead(pages, "html", parse)
 }
 
-/// Finds the examples of `dlocks` that name a crate which an application can't import. The module `backend` and its guide
-/// are not for applications.
+/// Finds the examples of `dlocks` that name a crate which an application can't import. The module `backend` and its
+/// guide are not for applications.
 pub(super) fn examples_with_inner_crates(pages: &Path) -> TaskResult<Vec<String>> {
     let mut problems = Vec::new();
     let is_for_authors = |page: &Path| page.starts_with("backend") || page.starts_with("manual/add_a_store");
