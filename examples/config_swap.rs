@@ -12,7 +12,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     config.ttl = Some(Duration::from_secs(10));
     println!("{config:?}"); // the output does not contain the password
 
-    let locks = dlocks::registry().connect_with(&config).await?;
+    let locks = dlocks::connect_with(&config).await?;
     let first = locks.lock("invoices/42").acquire().await?;
     let waiter = tokio::spawn(locks.lock("invoices/42").acquire());
     let token = first.token();
