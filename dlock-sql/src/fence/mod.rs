@@ -38,7 +38,8 @@ use dlock_core::{Effect, FencingToken, Result};
 #[cfg(doc)]
 use dlock_core::{Error, ErrorKind, fence::StaleToken};
 use failure::failed;
-use sqlx::{Pool, Transaction};
+use sqlx::{Connection, Pool, Transaction};
+use transactions::Session;
 
 pub use transactions::Fence;
 
@@ -68,7 +69,11 @@ pub async fn run<DB: SqlDatabase, T>(
     token: FencingToken,
     body: impl AsyncFnOnce(&mut DB::Connection) -> sqlx::Result<T>,
 ) -> Result<T> {
-    let mut transaction = pool.begin().await.map_err(|error| refused::<DB>(error, TABLE))?;
+    let refused = |error| refused::<DB>(error, TABLE);
+    // On MySQL, sqlx rolls a dropped transaction back only once it has seen the response to `BEGIN`.
+    let mut session = Session { connection: pool.acquire().await.map_err(refused)?, is_clean: false };
+    let mut transaction = Connection::begin(&mut *session.connection).await.map_err(refused)?;
+    session.is_clean = true;
     admit(&mut transaction, resource, token).await?;
     let output = body(&mut transaction).await.map_err(|error| failed(error).with_effect(Effect::NotApplied))?;
     check_not_aborted::<DB>(&mut transaction).await?;

@@ -32,9 +32,9 @@ struct Visit<'a> {
 }
 
 /// A connection that is closed if it is dropped with a transaction or the fence's settings.
-struct Session<DB: SqlDatabase> {
-    connection: PoolConnection<DB>,
-    is_clean: bool,
+pub(super) struct Session<DB: SqlDatabase> {
+    pub(super) connection: PoolConnection<DB>,
+    pub(super) is_clean: bool,
 }
 
 impl<DB: SqlDatabase> Drop for Session<DB> {
