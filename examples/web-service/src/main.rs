@@ -1,6 +1,5 @@
 //! A web service with a lock per account, fencing in PostgreSQL, a scheduled job, a leader, metrics, tracing and a
-//! clean shutdown. Any number of copies may run. If `DLOCK_URL` names the same database, the locks share the service's
-//! pool.
+//! clean shutdown. Any number of copies may run. `DLOCK_URL` may name the service's own database.
 //!
 //! ```sh
 //! export DATABASE_URL=postgres://app@localhost/shop DLOCK_URL=redis://localhost
@@ -47,8 +46,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     });
 
     let database = PgPool::connect(&variable("DATABASE_URL")?).await?;
-    let registry = dlocks::registry().with(dlocks::sql::driver_with(database.clone()));
-    let locks = registry.connect(&variable("DLOCK_URL")?).await?;
+    // The locks have their own connections, so handlers that exhaust the pool can't delay a renewal.
+    let locks = dlocks::connect(&variable("DLOCK_URL")?).await?;
     create_table(&locks, &database).await?;
     let listener = tokio::net::TcpListener::bind(variable("LISTEN").as_deref().unwrap_or("127.0.0.1:3000")).await?;
 

@@ -86,8 +86,9 @@ fn deposits_add_up_a_stuck_request_is_reported_and_a_shutdown_waits_for_it() {
     );
     let port = service.port;
     let stuck = std::thread::spawn(move || deposit(port, 8));
-    let is_reported =
-        || http(port, "GET /metrics").unwrap().1.contains(r#"dlock_stuck_total{backend="redis",group="accounts"}"#);
+    let counter = r#"dlock_stuck_total{backend="redis",group="accounts"}"#;
+    let has_counted = |line: &str| line.starts_with(counter) && !line.ends_with(" 0");
+    let is_reported = || http(port, "GET /metrics").unwrap().1.lines().any(has_counted);
     wait_until("the request holds its lock", SOON, || redis.command(&["EXISTS", "accounts/8"]).contains('1'));
     wait_until("the stuck request is counted", SOON, is_reported);
     assert!(service.has_metric(r#"dlock_held{backend="redis",group="accounts"} 1"#));
