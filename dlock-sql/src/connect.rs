@@ -1,5 +1,6 @@
 //! Opens a store from a URL.
 
+use crate::adopt::adopt;
 use crate::config::{MYSQL_CAPABILITIES, POSTGRES_CAPABILITIES};
 use crate::connections;
 use crate::connections::login::Login;
@@ -45,7 +46,7 @@ pub(crate) fn driver_for_any_caller<DB: SqlDatabase>(pool: Option<Pool<DB>>) -> 
 }
 
 async fn connect<DB: SqlDatabase>(url: StoreUrl, pool: Option<Pool<DB>>) -> Result<Arc<dyn LockBackend>> {
-    Ok(match through_pool(&url, pool)? {
+    Ok(match through_pool(&url, pool).await? {
         Some(table) => Arc::new(RecordBackend::with_store(SqlStore::open(table).await?)),
         None if is_postgres(&url) => Arc::new(RecordBackend::with_store(PostgresStore::connect(&url).await?)),
         None => Arc::new(RecordBackend::with_store(MySqlStore::connect(&url).await?)),
@@ -53,7 +54,7 @@ async fn connect<DB: SqlDatabase>(url: StoreUrl, pool: Option<Pool<DB>>) -> Resu
 }
 
 async fn init<DB: SqlDatabase>(url: StoreUrl, pool: Option<Pool<DB>>) -> Result<String> {
-    match through_pool(&url, pool)? {
+    match through_pool(&url, pool).await? {
         Some(table) => table.init().await,
         None if is_postgres(&url) => PostgresStore::init(&url).await,
         None => MySqlStore::init(&url).await,
@@ -61,7 +62,7 @@ async fn init<DB: SqlDatabase>(url: StoreUrl, pool: Option<Pool<DB>>) -> Result<
 }
 
 /// Returns `None` unless the application's pool leads to the URL's database.
-fn through_pool<DB: SqlDatabase>(url: &StoreUrl, pool: Option<Pool<DB>>) -> Result<Option<Arc<LockTable<DB>>>> {
+async fn through_pool<DB: SqlDatabase>(url: &StoreUrl, pool: Option<Pool<DB>>) -> Result<Option<Arc<LockTable<DB>>>> {
     let Some(pool) = pool else { return Ok(None) };
     if !DB::URL_SCHEMES.contains(&url.scheme()) || !DB::endpoint(&pool.connect_options()).serves(url)? {
         tracing::info!(
@@ -70,14 +71,14 @@ fn through_pool<DB: SqlDatabase>(url: &StoreUrl, pool: Option<Pool<DB>>) -> Resu
         );
         return Ok(None);
     }
-    Ok(Some(LockTable::new(pool, SqlOptions::of(url)?, None)))
+    Ok(Some(adopt(pool, SqlOptions::of(url)?).await?))
 }
 
 fn with_own_pool<DB: SqlDatabase>(url: &StoreUrl) -> Result<Arc<LockTable<DB>>> {
     let url = &driver().translate(url)?;
     let options = SqlOptions::of(url)?;
     let target = Target::of(url, &environment)?;
-    Ok(LockTable::new(connections::pool(&target, &options), options, Some(Login::new(url, &target))))
+    Ok(Arc::new(LockTable::new(connections::pool(&target, &options), options, Some(Login::new(url, &target)))))
 }
 
 impl<DB: SqlDatabase> SqlStore<DB> {

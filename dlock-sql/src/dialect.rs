@@ -1,7 +1,10 @@
 //! [`Dialect`]: how to connect and send statements to one kind of database.
 
 use crate::connections::prepared::Prepared;
+use crate::connections::shared_pool::Precondition;
+use crate::error::Obstacle;
 use crate::statements::reply::Reply;
+use crate::statements::table_name::TableName;
 use crate::statements::{Arg, Query, Statements, Terms};
 use crate::url::target::{Endpoint, Target};
 use async_trait::async_trait;
@@ -21,7 +24,7 @@ pub trait Dialect: Database {
     fn endpoint(options: &<Self::Connection as Connection>::Options) -> Endpoint;
 
     /// `has_pooler` is the parameter `pooler`.
-    fn statements(table: &str, has_pooler: bool) -> Statements;
+    fn statements(table: &TableName, has_pooler: bool) -> Statements;
 
     /// The statements in front of each request. They return no row.
     fn preamble(terms: &Terms<'_>) -> String;
@@ -35,6 +38,22 @@ pub trait Dialect: Database {
     fn needs_settings(_error: &sqlx::Error) -> bool {
         false
     }
+
+    /// The preconditions for the application's pool, best first. There is at least one.
+    fn preconditions(has_pooler: bool) -> &'static [Precondition];
+
+    /// Recognizes the error of a precondition.
+    fn obstacle(error: &sqlx::Error) -> Option<Obstacle>;
+
+    /// The request that restores the application's transaction after a precondition has failed.
+    fn undo_precondition(_obstacle: Obstacle) -> Option<&'static str> {
+        None
+    }
+
+    /// A query whose key is the schema in which the session finds the table, or would create it.
+    fn find_schema(table: &str) -> String;
+
+    fn in_schema(schema: &str, table: &str) -> TableName;
 
     fn fence() -> SqlFence;
 

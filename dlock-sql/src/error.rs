@@ -43,6 +43,40 @@ impl Problem {
     }
 }
 
+/// Why a connection of the application's pool would not commit a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Obstacle {
+    OpenTransaction,
+    AbortedTransaction,
+    NoAutocommit,
+}
+
+impl Obstacle {
+    /// The obstacle because of which a request has found no connection.
+    pub(crate) fn of(error: &sqlx::Error) -> Option<Self> {
+        let sqlx::Error::Io(error) = error else { return None };
+        error.get_ref()?.downcast_ref().copied()
+    }
+}
+
+impl std::fmt::Display for Obstacle {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::OpenTransaction => "the application has left an open transaction",
+            Self::AbortedTransaction => "the application has left an aborted transaction",
+            Self::NoAutocommit => "the application has left autocommit off",
+        })
+    }
+}
+
+impl std::error::Error for Obstacle {}
+
+impl From<Obstacle> for sqlx::Error {
+    fn from(obstacle: Obstacle) -> Self {
+        Self::Io(std::io::Error::new(std::io::ErrorKind::ResourceBusy, obstacle))
+    }
+}
+
 /// Classifies a driver error, and determines whether the server may have run the statement.
 pub(crate) fn classify(error: &sqlx::Error) -> (Problem, Effect) {
     use Effect::{NotApplied, Unknown};
@@ -205,6 +239,13 @@ pub(crate) fn explain(error: sqlx::Error, caller: Caller, table: &str, create: &
                        has its host and port, and that it has not reached max_connections";
         return Error::new(problem.kind(), message).with_effect(effect);
     }
+    if let Some(obstacle) = Obstacle::of(&error) {
+        let message = format!(
+            "{obstacle} on the pool's free connections, so no lock would be committed; reset each connection before \
+             it returns to the pool, or give the locks their own connections"
+        );
+        return Error::new(problem.kind(), message).with_effect(effect);
+    }
     let io = if let sqlx::Error::Io(error) = &error { Some(error.kind()) } else { None };
     let message = match problem {
         Problem::Login if mysql_number(&error) == Some(3159) => {
@@ -242,9 +283,11 @@ pub(crate) fn explain(error: sqlx::Error, caller: Caller, table: &str, create: &
             "the database's socket does not exist; check its path and the port, and that the server runs".into()
         }
         Problem::Busy if is_locked(&error) => {
+            let backup =
+                if mysql_number(&error).is_some() { ", and run mysqldump with --single-transaction" } else { "" };
             format!(
                 "another transaction has locked this row or the whole table {table}; if it stays so, end that \
-                 transaction"
+                 transaction{backup}"
             )
         }
         Problem::Busy if is_cut_off(&error) => "this Galera node is starting, or is cut off from most of the others; \
@@ -259,6 +302,13 @@ pub(crate) fn explain(error: sqlx::Error, caller: Caller, table: &str, create: &
     let is_missing = problem == Problem::Table && caller == Caller::Store;
     let error = Error::new(problem.kind(), message).with_effect(effect).with_source(error);
     if is_missing { error.not_set_up() } else { error }
+}
+
+pub(crate) fn autocommit_is_off() -> Error {
+    Error::invalid_config(
+        "the connections of this pool have autocommit off, so no lock would be committed; run SET autocommit = 1 in \
+         the pool's after_connect",
+    )
 }
 
 pub(crate) fn no_row() -> Error {

@@ -2,6 +2,7 @@
 
 // Users filter logs by their targets, so some events name a target that differs from their module's path.
 
+mod adopt;
 mod batch;
 mod config;
 mod connect;

@@ -9,6 +9,7 @@ use crate::options::SqlOptions;
 use crate::schema::index::Index;
 use crate::schema::{self, Found, VERSION};
 use crate::statements::reply::{Reply, snapshot};
+use crate::statements::table_name::TableName;
 use crate::statements::{Arg, Statements};
 use dlock_core::backend::NoteTurns;
 use dlock_core::record::{Snapshot, WaiterNotifier};
@@ -24,6 +25,7 @@ const MAX_REPEATS: u32 = 20;
 pub struct LockTable<DB: Dialect> {
     pub(crate) connections: Arc<Connections<DB>>,
     pub(crate) options: SqlOptions,
+    pub(crate) name: TableName,
     pub(crate) sql: Statements,
     pub(crate) notifier: WaiterNotifier,
     /// The name by which other clients wake this client's waiters.
@@ -34,16 +36,18 @@ pub struct LockTable<DB: Dialect> {
 }
 
 impl<DB: Dialect> LockTable<DB> {
-    pub(crate) fn new(pool: Pool<DB>, options: SqlOptions, login: Option<Login>) -> Arc<Self> {
-        Arc::new(Self {
+    pub(crate) fn new(pool: Pool<DB>, options: SqlOptions, login: Option<Login>) -> Self {
+        let name = TableName::plain(&options.table);
+        Self {
             note_turns: NoteTurns::new(pool.options().get_max_connections() as usize),
             connections: Connections::new(pool, login, &options),
-            sql: DB::statements(&options.table, options.pooler),
+            sql: DB::statements(&name, options.pooler),
+            name,
             options,
             notifier: WaiterNotifier::default(),
             origin: format!("{:012x}", dlock_core::backend::random_id() >> 16),
             updates_many: AtomicBool::new(true),
-        })
+        }
     }
 
     /// Checks that the table exists, that this user can read it, and that the server is the primary. If all is well,
@@ -116,8 +120,9 @@ impl<DB: Dialect> LockTable<DB> {
         before.refuse_second_table()?;
         let statement = match &before.full_name {
             _ if before.version >= VERSION => return Ok(before.version),
+            Some(_) if self.name.found_schema.is_some() => sql.migrate.clone(),
             // With the short name, `CREATE TABLE` would make a second table in the user's own schema.
-            Some(name) => DB::statements(name, options.pooler).migrate,
+            Some(name) => DB::statements(&TableName::plain(name), options.pooler).migrate,
             None if options.names_schema => sql.migrate.clone(),
             None => sql.create_only_table.clone(),
         };
@@ -152,7 +157,7 @@ impl<DB: Dialect> LockTable<DB> {
         self.repeat(sql, args, answer_by).await.map_err(|error| self.explain(error, Caller::Store))
     }
 
-    async fn repeat(&self, sql: &str, args: &[Arg<'_>], answer_by: Moment) -> sqlx::Result<Reply> {
+    pub(crate) async fn repeat(&self, sql: &str, args: &[Arg<'_>], answer_by: Moment) -> sqlx::Result<Reply> {
         let answer_by = self.connections.limit(answer_by);
         let mut conflicts = 0..MAX_REPEATS;
         let mut may_reconnect = true;

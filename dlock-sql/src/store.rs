@@ -1,5 +1,6 @@
 //! [`SqlStore`]: stores lock records in a table.
 
+use crate::adopt::adopt;
 use crate::config::{LONGEST_POLL_INTERVAL, POLL_INTERVAL};
 use crate::connections::listen::Listener;
 use crate::database::SqlDatabase;
@@ -64,8 +65,10 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// `autocommit` on. With PostgreSQL, the store opens one more connection while it waits, to receive
     /// notifications. To combine the pool with a URL or a `Config`, use [`driver_with`](crate::driver_with).
     ///
-    /// Locks can't be renewed while the rest of the program uses all connections of the pool. If this can happen, give
-    /// the locks their own pool. [`close`](RecordStore::close) leaves the pool open.
+    /// Prefer [`connect`](Self::connect), because locks can't be renewed while your program uses all connections of
+    /// the pool, or blocks its runtime. The store skips connections that are in a transaction, and keeps the table
+    /// that it finds now: see [the limits of a shared pool](crate#sharing-your-pool). [`close`](RecordStore::close)
+    /// leaves the pool open.
     ///
     /// ```no_run
     /// # mod dlocks { pub use dlock_core::*; pub use dlock_sql as sql; }
@@ -83,7 +86,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// # Errors
     /// The same errors as [`connect`](Self::connect).
     pub async fn from_pool(pool: Pool<DB>, options: SqlOptions) -> Result<Self> {
-        Self::open(LockTable::new(pool, options, None)).await
+        Self::open(adopt(pool, options).await?).await
     }
 
     /// Deletes the rows of locks that have not been used for `unused_for` (at least an hour), and returns the number of

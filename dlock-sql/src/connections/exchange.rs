@@ -7,7 +7,7 @@ use crate::dialect::Dialect;
 use crate::error::{Problem, classify, has_state, is_locked};
 use crate::statements::reply::Reply;
 use crate::statements::{Arg, Query, Terms};
-use dlock_core::{Clock, Moment};
+use dlock_core::{Clock, Moment, locked};
 use sqlx::AssertSqlSafe;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
@@ -25,6 +25,7 @@ pub(crate) struct Statement {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Preamble {
     None,
+    OnlyPrecondition,
     Plain,
     Hidden,
 }
@@ -33,6 +34,11 @@ impl Statement {
     /// A statement that must be alone in its request, or that begins or ends a transaction.
     pub(crate) fn bare(sql: &str) -> Self {
         Self { text: AssertSqlSafe(sql.to_owned()), prepared: None, preamble: Preamble::None, row: None }
+    }
+
+    /// Only tests the precondition.
+    pub(super) fn probe() -> Self {
+        Self { preamble: Preamble::OnlyPrecondition, ..Self::bare("SELECT 1") }
     }
 
     pub(super) fn for_pooler(self) -> Self {
@@ -57,24 +63,29 @@ impl<DB: Dialect> Connections<DB> {
     pub(super) async fn exchange(
         &self,
         borrowed: &mut Borrowed<DB>,
-        query: Statement,
+        query: &Statement,
         answer_by: Moment,
     ) -> sqlx::Result<Reply> {
         let Statement { text, prepared, preamble, row } = query;
         let clock = Clock::system();
         let terms = Terms {
-            table: &self.table,
-            hides_settings: preamble == Preamble::Hidden,
+            table: self.found_table.get().unwrap_or(&self.table),
+            hides_settings: *preamble == Preamble::Hidden,
             lock_wait: lock_wait(self.op_timeout),
             locked_row: row.as_deref().filter(|row| self.locked_rows.suspects(row, clock.now())),
         };
-        let preamble = if preamble == Preamble::None { String::new() } else { DB::preamble(&terms) };
-        let request = |query: Query| AssertSqlSafe(format!("{preamble}{}", query.0));
+        let precondition = || locked(&self.precondition).map(|sql| sql()).unwrap_or_default();
+        let preamble = match preamble {
+            Preamble::None => String::new(),
+            Preamble::OnlyPrecondition => precondition(),
+            Preamble::Plain | Preamble::Hidden => precondition() + &DB::preamble(&terms),
+        };
+        let request = |query: &Query| AssertSqlSafe(format!("{preamble}{}", query.0));
         let send = async {
             if let Some(prepared) = prepared
                 && self.prepares.load(Ordering::Relaxed)
             {
-                match DB::send(&mut borrowed.connection, request(prepared.query(&mut borrowed.prepared))).await {
+                match DB::send(&mut borrowed.connection, request(&prepared.query(&mut borrowed.prepared))).await {
                     Err(error) if has_state(&error, &OTHER_SESSION) => self.do_without_sessions(SEEMS_POOLED, &error),
                     Err(error) if lacks_language(&error) => {
                         self.prepares.store(false, Ordering::Relaxed);
@@ -109,7 +120,9 @@ impl<DB: Dialect> Connections<DB> {
                 if has_state(error, &["25006"]) {
                     self.warn_once("the database refuses writes, because it or this user is read-only", error);
                 }
-                self.idle.discard_all();
+                if self.login.is_some() {
+                    self.idle.discard_all();
+                }
                 self.demoted.notify_one();
             }
             Err(error) if classify(error).0 == Problem::Conflict || is_locked(error) => {}

@@ -8,6 +8,7 @@ pub(crate) mod login;
 mod permits;
 pub(crate) mod prepared;
 mod session;
+pub(crate) mod shared_pool;
 
 pub(crate) use exchange::Statement;
 pub(crate) use session::{Session, SharedSession};
@@ -25,11 +26,12 @@ use locked_rows::LockedRows;
 use login::Login;
 use permits::Permits;
 use session::Slot;
+use shared_pool::Precondition;
 use sqlx::pool::PoolOptions;
 use sqlx::{Connection, Pool};
 use std::io::ErrorKind;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, RwLock};
@@ -54,6 +56,10 @@ pub(crate) struct Connections<DB: Dialect> {
     /// The default time limit for statements.
     pub(crate) op_timeout: Duration,
     table: String,
+    /// Replaces `table` once the client has looked up its schema.
+    pub(crate) found_table: OnceLock<String>,
+    /// Begins each request on the application's pool.
+    pub(crate) precondition: Mutex<Option<Precondition>>,
     locked_rows: LockedRows,
     /// Whether the client may leave gates and prepared statements in its sessions.
     pub(crate) has_sessions: AtomicBool,
@@ -128,6 +134,8 @@ impl<DB: Dialect> Connections<DB> {
             login,
             op_timeout: options.op_timeout,
             table: options.table.clone(),
+            found_table: OnceLock::new(),
+            precondition: Mutex::default(),
             locked_rows: LockedRows::new(),
         })
     }
@@ -182,7 +190,7 @@ impl<DB: Dialect> Connections<DB> {
         self.spawn(self.statement(sql, &[]), self.limit(answer_by)).await
     }
 
-    async fn spawn(self: &Arc<Self>, query: Statement, answer_by: Moment) -> sqlx::Result<Reply> {
+    pub(crate) async fn spawn(self: &Arc<Self>, query: Statement, answer_by: Moment) -> sqlx::Result<Reply> {
         let this = self.clone();
         let is_urgent = is_urgent();
         let task = self.runtime.spawn(async move { this.send(query, is_urgent, answer_by).await });
@@ -213,17 +221,22 @@ impl<DB: Dialect> Connections<DB> {
         // The server may be down, or the application may use all of its pool. Report that before the caller's own time
         // limit hides the cause. On a slow line, dlock's own pool needs most of the time to connect.
         let borrow_by = answer_by - if self.login.is_none() { time / 8 } else { time / 20 };
-        let borrowed = self.borrow(borrow_by).await?;
+        let own = if self.login.is_some() { Some(self.borrow(borrow_by).await?) } else { None };
         let sent = clock.now();
-        if self.login.is_none() {
-            return self.send_on(borrowed, query, answer_by).await;
-        }
         // A statement that has waited still gets its whole time, without its caller. Otherwise, it would close a
         // healthy connection, and on a slow line, a new one would take too long (rule K1).
         let this = self.clone();
         let mut reply = Box::pin(async move {
             let _permit = permit;
-            this.send_on(borrowed, query, sent + time).await
+            let (borrowed, reply) = match own {
+                Some(mut borrowed) => {
+                    let reply = this.exchange(&mut borrowed, &query, sent + time).await;
+                    (borrowed, reply)
+                }
+                None => Box::pin(this.send_outside_transactions(&query, borrow_by, time)).await?,
+            };
+            this.put_away(borrowed, &reply);
+            reply
         });
         if let Some(reply) = clock.timeout_at(answer_by, &mut reply).await {
             return reply;
@@ -233,17 +246,22 @@ impl<DB: Dialect> Connections<DB> {
         Err(timed_out())
     }
 
-    async fn send_on(&self, mut borrowed: Borrowed<DB>, query: Statement, answer_by: Moment) -> sqlx::Result<Reply> {
-        let reply = self.exchange(&mut borrowed, query, answer_by).await;
-        match &reply {
+    /// Keeps, returns or closes a connection, depending on its last reply.
+    fn put_away(self: &Arc<Self>, borrowed: Borrowed<DB>, reply: &sqlx::Result<Reply>) {
+        match reply {
             reply if is_reusable(reply) => self.idle.keep(borrowed),
             Err(error) if DB::needs_settings(error) => self.idle.keep(borrowed),
-            Err(error) if error.as_database_error().is_some() && !is_wrong_server(error) => {
-                self.idle.return_to_pool(borrowed);
+            Err(error) if is_wrong_server(error) => {
+                borrowed.discard();
+                if self.login.is_none() {
+                    self.discard_idle_outside_transactions();
+                }
             }
+            // If the server has interrupted the precondition, that has left a transaction of its own open.
+            Err(error) if classify(error).0 == Problem::Busy && self.has_precondition() => borrowed.discard(),
+            Err(error) if error.as_database_error().is_some() => self.idle.return_to_pool(borrowed),
             _ => borrowed.discard(),
         }
-        reply
     }
 
     /// Whether more than `count` connections are open, or one more could be opened.
@@ -262,10 +280,13 @@ impl<DB: Dialect> Connections<DB> {
         open.await.unwrap_or(false)
     }
 
+    fn is_exhausted(&self) -> bool {
+        self.pool.size() >= self.pool.options().get_max_connections() && self.pool.num_idle() == 0
+    }
+
     /// The error for a statement that got no connection in time.
     fn no_connection(&self) -> sqlx::Error {
-        let is_exhausted = self.pool.size() >= self.pool.options().get_max_connections() && self.pool.num_idle() == 0;
-        if is_exhausted && self.login.is_none() { pool_exhausted() } else { sqlx::Error::PoolTimedOut }
+        if self.is_exhausted() && self.login.is_none() { pool_exhausted() } else { sqlx::Error::PoolTimedOut }
     }
 
     /// Whether a statement would have to open a connection of dlock's own pool.

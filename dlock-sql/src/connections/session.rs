@@ -24,7 +24,7 @@ pub(crate) type SharedSession<DB> = Arc<Slot<DB>>;
 
 impl<DB: Dialect> Session<DB> {
     pub(crate) async fn send(&mut self, query: Statement, answer_by: Moment) -> sqlx::Result<Reply> {
-        self.connections.exchange(self.borrowed.as_mut().ok_or(sqlx::Error::PoolClosed)?, query, answer_by).await
+        self.connections.exchange(self.borrowed.as_mut().ok_or(sqlx::Error::PoolClosed)?, &query, answer_by).await
     }
 
     pub(crate) fn give_back(mut self) {
@@ -52,8 +52,13 @@ impl<DB: Dialect> Connections<DB> {
         let Some(permit) = permit.flatten() else { return Ok(None) };
         let this = self.clone();
         let borrow = async move {
-            let borrowed = Some(this.borrow(answer_by).await?);
-            Ok(Some(Session { connections: this, borrowed, _permits: (permit, slot) }))
+            let (borrowed, probed) = if this.has_precondition() {
+                Box::pin(this.send_outside_transactions(&Statement::probe(), answer_by, this.op_timeout)).await?
+            } else {
+                (this.borrow(answer_by).await?, Ok(Reply::default()))
+            };
+            let session = Session { connections: this, borrowed: Some(borrowed), _permits: (permit, slot) };
+            probed.map(|_| Some(session))
         };
         self.runtime.spawn(borrow).await.unwrap_or(Err(sqlx::Error::PoolClosed))
     }

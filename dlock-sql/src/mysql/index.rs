@@ -13,7 +13,8 @@ pub(super) fn statements(table: &str, is_table: &str, claim: &str) -> IndexState
         find: format!(
             "SELECT 1 AS number, NULL AS token FROM information_schema.statistics WHERE {is_table} AND index_name = \
              'in_use' UNION ALL SELECT 0, CAST(id AS SIGNED) FROM information_schema.processlist WHERE db = \
-             DATABASE() AND info = '{add}'"
+             DATABASE() AND info = {}",
+            super::string(&add)
         ),
         count_idle: format!(
             "SELECT COUNT(*) AS number FROM (SELECT 1 FROM {table} WHERE (expires IS NULL OR expires < \

@@ -2,22 +2,25 @@
 
 pub(crate) mod clustered;
 mod index;
+mod shared_pool;
 mod waits;
 
 use crate::connections::listen::Listener;
+use crate::connections::shared_pool::Precondition;
 use crate::database::SqlDatabase;
 use crate::diagnosis::Replication;
 use crate::dialect::Dialect;
-use crate::error::Caller;
+use crate::error::{Caller, Obstacle, autocommit_is_off};
 use crate::lock_table::LockTable;
 use crate::schema::{VERSION, fences_beside};
 use crate::statements::reply::{Reply, fetch};
+use crate::statements::table_name::TableName;
 use crate::statements::{Arg, GateStatements, NOT_IDLE, PAGE, Query, Statements, Terms, in_text};
 use crate::url::target::{Endpoint, Target};
 use crate::url::tls::Mode;
 use async_trait::async_trait;
 use clustered::Cluster;
-use dlock_core::{Clock, Error, Moment, Result};
+use dlock_core::{Clock, Moment, Result};
 use dlock_sql_fence::SqlFence;
 use sqlx::mysql::{MySqlConnectOptions, MySqlSslMode};
 use sqlx::{AssertSqlSafe, MySql, MySqlConnection};
@@ -244,12 +247,14 @@ impl Dialect for MySql {
         }
     }
 
-    fn statements(table: &str, has_pooler: bool) -> Statements {
+    fn statements(names: &TableName, has_pooler: bool) -> Statements {
+        let table = names.identifier.as_str();
         let create = mysql_schema(table);
-        let (schema, name) = match table.split_once('.') {
+        let (schema, name) = match table.rsplit_once('.') {
             Some((schema, name)) => (format!("'{schema}'"), name),
             None => ("DATABASE()".to_owned(), table),
         };
+        let schema = names.found_schema.clone().unwrap_or(schema);
         let is_table = format!("table_schema = {schema} AND table_name = '{name}'");
         let full_name = format!("CONCAT({schema}, '.{name}/')");
         // The reply contains the server's time as its "last insert id", which saves a second request.
@@ -271,9 +276,10 @@ impl Dialect for MySql {
                 present(" AND version <> $7")
             )
         };
+        let alter = string(&format!("ALTER TABLE {table} "));
         // MySQL has no `ADD COLUMN IF NOT EXISTS`, so this script first looks up which columns the table has.
         let migrate = format!(
-            "{create}; SELECT CONCAT('ALTER TABLE {table} ', IF(SUM(column_name = 'last_token') > 0, '', 'ADD \
+            "{create}; SELECT CONCAT({alter}, IF(SUM(column_name = 'last_token') > 0, '', 'ADD \
              ({ADDED}), '), 'COMMENT = ''dlock schema {VERSION}''') INTO @dlock FROM information_schema.columns WHERE \
              {is_table}; PREPARE dlock FROM @dlock; EXECUTE dlock; DEALLOCATE PREPARE dlock; UPDATE {table} SET \
              last_token = CAST(SUBSTRING_INDEX(SUBSTRING_INDEX(record, '\"last_token\":', -1), ',', 1) AS UNSIGNED) \
@@ -357,6 +363,22 @@ impl Dialect for MySql {
         waits::preamble(terms)
     }
 
+    fn preconditions(has_pooler: bool) -> &'static [Precondition] {
+        shared_pool::preconditions(has_pooler)
+    }
+
+    fn obstacle(error: &sqlx::Error) -> Option<Obstacle> {
+        shared_pool::obstacle(error)
+    }
+
+    fn find_schema(_table: &str) -> String {
+        shared_pool::FIND_SCHEMA.to_owned()
+    }
+
+    fn in_schema(schema: &str, table: &str) -> TableName {
+        shared_pool::in_schema(schema, table)
+    }
+
     fn create_fences(table: &str) -> String {
         mysql_fences(table)
     }
@@ -388,10 +410,7 @@ impl SqlDatabase for MySql {
 
     async fn start(table: &Arc<LockTable<Self>>, has_autocommit: bool) -> Result<Option<Listener>> {
         if !has_autocommit {
-            return Err(Error::invalid_config(
-                "the connections of this pool have autocommit off, so no lock would be committed; run SET autocommit \
-                 = 1 in the pool's after_connect",
-            ));
+            return Err(autocommit_is_off());
         }
         let has_own_pool = table.connections.login.is_some();
         // The sessions of an application's pool are not dlock's to change.
@@ -413,6 +432,16 @@ fn literal(arg: Arg<'_>) -> String {
     if !bytes.is_empty() && bytes.iter().all(|byte| matches!(byte, b' '..=b'~') && !b"'\\".contains(byte)) {
         return format!("{introducer}'{}'", String::from_utf8_lossy(bytes));
     }
+    hexadecimal(introducer, bytes)
+}
+
+/// A string literal for a statement whose arguments are not in its text yet. Nothing in it looks like an argument.
+fn string(text: &str) -> String {
+    let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b" _.,()=".contains(&byte));
+    if is_plain { format!("'{text}'") } else { hexadecimal("_utf8mb4", text.as_bytes()) }
+}
+
+fn hexadecimal(introducer: &str, bytes: &[u8]) -> String {
     let digits =
         bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]).filter_map(|digit| char::from_digit(digit.into(), 16));
     format!("{introducer} X'{}'", digits.collect::<String>())

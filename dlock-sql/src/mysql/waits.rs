@@ -1,7 +1,7 @@
 //! Limits how long MySQL and MariaDB let a statement wait for another transaction.
 
 use super::literal;
-use crate::statements::{Arg, Terms};
+use crate::statements::{Arg, Terms, split_outside_names};
 use std::time::Duration;
 
 /// The limits for a session that is dlock's own. The servers count whole seconds.
@@ -31,5 +31,5 @@ pub(super) fn with_hints(sql: &str) -> String {
         Some((verb @ ("SELECT" | "INSERT" | "UPDATE" | "DELETE"), rest)) => format!("{verb} {HINT} {rest}"),
         _ => statement.to_owned(),
     };
-    sql.split("; ").map(with_hint).collect::<Vec<_>>().join("; ")
+    split_outside_names(sql, ';').map(str::trim_start).map(with_hint).collect::<Vec<_>>().join("; ")
 }

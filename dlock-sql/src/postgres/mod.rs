@@ -2,15 +2,19 @@
 
 mod index;
 mod settings;
+mod shared_pool;
 
 use crate::config::POLL_INTERVAL;
 use crate::connections::listen::Listener;
 use crate::connections::prepared::{FREQUENT, Prepared};
+use crate::connections::shared_pool::Precondition;
 use crate::database::SqlDatabase;
 use crate::dialect::Dialect;
+use crate::error::Obstacle;
 use crate::lock_table::LockTable;
 use crate::schema::{VERSION, fences_beside};
 use crate::statements::reply::{Reply, fetch};
+use crate::statements::table_name::TableName;
 use crate::statements::{Arg, GateStatements, NOT_IDLE, PAGE, Query, Statements, Terms, in_text};
 use crate::url::target::{Endpoint, Target};
 use crate::url::tls::Mode;
@@ -146,8 +150,9 @@ fn take_many(table: &str, gate: &str) -> String {
     )
 }
 
-fn gate_statements(table: &str) -> GateStatements {
-    let gate_of = |key: &str| format!("hashtextextended({key}, '{table}'::regclass::oid::bigint)");
+fn gate_statements(names: &TableName) -> GateStatements {
+    let TableName { identifier: table, string, .. } = names;
+    let gate_of = |key: &str| format!("hashtextextended({key}, {string}::regclass::oid::bigint)");
     let gate = gate_of("$6");
     // A waiter that passes the gate before the commit then waits for the row. Only a session with the gate has dlock's
     // setting.
@@ -251,13 +256,15 @@ impl Dialect for Postgres {
         }
     }
 
-    fn statements(table: &str, _has_pooler: bool) -> Statements {
+    fn statements(names: &TableName, _has_pooler: bool) -> Statements {
+        let TableName { identifier: table, string, .. } = names;
         let create = postgres_schema(table);
         let alone = format!("SELECT pg_advisory_xact_lock({INIT_LOCK})");
         let (schema, name) = match table.rsplit_once('.') {
             Some((schema, name)) => (format!("lower('{schema}')"), name),
-            None => ("current_schema()".to_owned(), table),
+            None => ("current_schema()".to_owned(), table.as_str()),
         };
+        let schema = names.found_schema.clone().unwrap_or(schema);
         let full_name = "quote_ident(n.nspname) || '.' || quote_ident(c.relname)";
         let namesakes = format!(
             "pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.relname = lower('{name}') AND c.relkind \
@@ -278,7 +285,7 @@ impl Dialect for Postgres {
                 )
             };
             let rows: Vec<_> = conditions.iter().map(rows).collect();
-            format!("{BY_INDEX_IF}row_security_active('{table}'); {}", scan(&format!("({})", rows.join(" UNION ALL "))))
+            format!("{BY_INDEX_IF}row_security_active({string}); {}", scan(&format!("({})", rows.join(" UNION ALL "))))
         };
         let update_many = overwrite(
             table,
@@ -297,7 +304,7 @@ impl Dialect for Postgres {
                 "SELECT CASE WHEN t IS NOT NULL THEN coalesce(substring(obj_description(t, 'pg_class') FROM '^dlock \
                  schema ([0-9]{{1,9}})$')::bigint, 1) END AS version, (SELECT {full_name} FROM {namesakes} AND c.oid \
                  = t) AS record, (SELECT convert_to(min({full_name}), 'UTF8') FROM {namesakes} AND c.oid IS DISTINCT \
-                 FROM t) AS key FROM to_regclass('{table}') t"
+                 FROM t) AS key FROM to_regclass({string}) t"
             ),
             settings: format!(
                 "SELECT convert_to(name, 'UTF8') AS key, setting AS record FROM (SELECT name, setting FROM \
@@ -305,8 +312,8 @@ impl Dialect for Postgres {
                  SELECT 'version', 'PostgreSQL ' || split_part(current_setting('server_version'), ' ', 1) UNION ALL \
                  SELECT 'replicas', count(*)::text FROM pg_stat_replication UNION ALL SELECT 'collation', \
                  collname::text FROM pg_attribute JOIN pg_collation c ON c.oid = attcollation WHERE attrelid = \
-                 to_regclass('{table}') AND attname = 'key' UNION ALL SELECT 'logged', relpersistence::text FROM \
-                 pg_class WHERE oid = to_regclass('{table}')) settings"
+                 to_regclass({string}) AND attname = 'key' UNION ALL SELECT 'logged', relpersistence::text FROM \
+                 pg_class WHERE oid = to_regclass({string})) settings"
             ),
             read: format!(
                 "{FREQUENT}SELECT {MICROS}, version, record, {READ_ONLY} FROM (VALUES (1)) one LEFT JOIN {table} ON \
@@ -325,7 +332,7 @@ impl Dialect for Postgres {
                  inserted UNION ALL SELECT {MICROS}, version, record FROM {table} WHERE key = $6"
             ),
             update: update(table, "clock_timestamp()", "NULL::text"),
-            gate: gate_statements(table),
+            gate: gate_statements(names),
             update_many: format!("{FREQUENT}{update_many} RETURNING {MICROS}, {COMMIT}"),
             // With the same order of keys, two such statements can't wait for each other.
             insert_many: format!(
@@ -347,7 +354,7 @@ impl Dialect for Postgres {
             ]),
             scan_notes: scan_by_index(&["expires IS NULL AND key LIKE '%note'"]),
             scan: scan(table),
-            index: index::statements(table),
+            index: index::statements(names),
             unused: format!(
                 "SELECT {MICROS}, convert_to(l.key, 'UTF8') AS key, version, record FROM {table} l WHERE l.key > $1 \
                  AND changed < clock_timestamp() - $2 * interval '1 second' ORDER BY l.key LIMIT {PAGE}"
@@ -370,6 +377,26 @@ impl Dialect for Postgres {
 
     fn needs_settings(error: &sqlx::Error) -> bool {
         settings::are_needed(error)
+    }
+
+    fn preconditions(_has_pooler: bool) -> &'static [Precondition] {
+        &[shared_pool::precondition]
+    }
+
+    fn obstacle(error: &sqlx::Error) -> Option<Obstacle> {
+        shared_pool::obstacle(error)
+    }
+
+    fn undo_precondition(obstacle: Obstacle) -> Option<&'static str> {
+        (obstacle == Obstacle::OpenTransaction).then_some(shared_pool::UNDO)
+    }
+
+    fn find_schema(table: &str) -> String {
+        shared_pool::find_schema(table)
+    }
+
+    fn in_schema(schema: &str, table: &str) -> TableName {
+        shared_pool::in_schema(schema, table)
     }
 
     fn create_fences(table: &str) -> String {

@@ -8,6 +8,7 @@ use crate::database::SqlDatabase;
 use crate::error::{Caller, is_refused, no_row};
 use crate::lock_table::LockTable;
 use crate::statements::reply::Row;
+use crate::statements::table_name::TableName;
 use dlock_core::{Clock, Diagnosis, Error, Moment, Result};
 use std::sync::Arc;
 use std::time::Duration;
@@ -81,8 +82,8 @@ pub(crate) struct Index<'a, DB: SqlDatabase> {
 impl<'a, DB: SqlDatabase> Index<'a, DB> {
     pub(crate) fn of(table: &'a LockTable<DB>, found: &Found) -> Self {
         // The statements can't take a name that needs quotes.
-        let full_name = found.full_name.as_ref().filter(|name| !name.contains('"'));
-        Self { table, sql: DB::statements(full_name.unwrap_or(&table.options.table), table.options.pooler).index }
+        let full_name = found.full_name.as_ref().filter(|name| !name.contains('"')).map(|name| TableName::plain(name));
+        Self { table, sql: DB::statements(full_name.as_ref().unwrap_or(&table.name), table.options.pooler).index }
     }
 
     async fn ask(&self, sql: &str) -> Result<Option<Row>> {

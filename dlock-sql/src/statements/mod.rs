@@ -4,6 +4,7 @@
 pub(crate) mod columns;
 pub(crate) mod reply;
 pub(crate) mod swap;
+pub(crate) mod table_name;
 
 use crate::schema::index::IndexStatements;
 use dlock_core::LockKey;
@@ -132,9 +133,18 @@ impl<'a> Arg<'a> {
 /// A statement with its arguments in its text.
 pub(crate) type Query = AssertSqlSafe<String>;
 
+/// Splits at each `separator`, except between backticks: MySQL has no escapes for the characters of a name.
+pub(crate) fn split_outside_names(sql: &str, separator: char) -> impl Iterator<Item = &str> {
+    let mut is_in_name = false;
+    sql.split(move |character: char| {
+        is_in_name ^= character == '`';
+        character == separator && !is_in_name
+    })
+}
+
 /// Replaces `$1` to `$9` with the arguments. A `$2` within an argument is left unchanged.
 pub(crate) fn in_text<'a>(sql: &str, args: &[Arg<'a>], mut literal: impl FnMut(Arg<'a>) -> String) -> String {
-    let mut parts = sql.split('$');
+    let mut parts = split_outside_names(sql, '$');
     let mut text = parts.next().unwrap_or_default().to_owned();
     for part in parts {
         let index = part.bytes().next().map_or(usize::MAX, |digit| usize::from(digit.wrapping_sub(b'1')));

@@ -14,6 +14,7 @@ mod purge;
 mod refusals;
 mod renewals;
 mod settings;
+mod shared_pool;
 mod table;
 mod tls;
 mod unpolled;

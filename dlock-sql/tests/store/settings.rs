@@ -162,3 +162,20 @@ async fn locks_work_without_plpgsql() {
     server.sql("DROP EXTENSION plpgsql");
     connect(&server.url()).await.unwrap().lock("k").acquire().await.unwrap().release().await.unwrap();
 }
+
+#[tokio::test]
+async fn login_defaults_to_the_user_of_the_process_and_a_rejection_has_one_cause() {
+    let server = PostgresServer::start();
+    let id = std::process::Command::new("id").arg("-un").output().unwrap();
+    let user = std::env::var("PGUSER").unwrap_or_else(|_| String::from_utf8_lossy(&id.stdout).trim().to_owned());
+    if user != "postgres" {
+        server.sql(&format!("CREATE ROLE \"{user}\" LOGIN SUPERUSER"));
+    }
+    connect(&format!("postgres://127.0.0.1:{}/test?create=true", server.port())).await.unwrap();
+    assert_eq!(server.sql("SELECT tableowner FROM pg_tables WHERE tablename = 'dlock_locks'"), user);
+
+    server.create_guarded_user();
+    let rejected = connect(&Server::Postgres(server).url_as("guarded:wrong")).await.unwrap_err().chain();
+    assert!(rejected.contains("credentials") && !rejected.contains("GRANT"), "{rejected}");
+    assert_eq!(rejected.matches("password authentication failed").count(), 1, "{rejected}");
+}

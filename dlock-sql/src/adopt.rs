@@ -1,0 +1,69 @@
+//! Prepares a client to use the application's own pool.
+
+use crate::connections::Statement;
+use crate::dialect::Dialect;
+use crate::error::{Caller, Obstacle, autocommit_is_off, is_disconnected, is_refused};
+use crate::lock_table::LockTable;
+use crate::options::SqlOptions;
+use crate::statements::reply::Reply;
+use dlock_core::{Moment, Result, locked};
+use sqlx::Pool;
+use std::sync::Arc;
+
+/// The thread on which dlock-core connects a client with `own_thread`.
+const OWN_THREAD: &str = "dlock-client";
+
+/// Chooses the precondition of the client's requests, and fixes the table's schema, because the application may later
+/// switch its sessions to another one.
+pub(crate) async fn adopt<DB: Dialect>(pool: Pool<DB>, options: SqlOptions) -> Result<Arc<LockTable<DB>>> {
+    if std::thread::current().name() == Some(OWN_THREAD) {
+        tracing::warn!(
+            "own_thread does not protect locks on a shared pool, whose connections stall while the application's \
+             runtime is blocked; give the locks their own connections"
+        );
+    }
+    let mut table = LockTable::new(pool, options, None);
+    let reply = examine(&table).await.map_err(|error| match Obstacle::of(&error) {
+        Some(Obstacle::NoAutocommit) => autocommit_is_off(),
+        _ => table.explain(error, Caller::Store),
+    })?;
+    if let Some(schema) = reply.rows.first().and_then(|row| row.key.as_deref()) {
+        table.name = DB::in_schema(&String::from_utf8_lossy(schema), &table.options.table);
+        table.sql = DB::statements(&table.name, table.options.pooler);
+        table.connections.found_table.get_or_init(|| table.name.identifier.clone());
+    }
+    Ok(Arc::new(table))
+}
+
+/// Sets the first precondition that the server supports. The reply has the table's schema, unless the user has set one.
+async fn examine<DB: Dialect>(table: &LockTable<DB>) -> sqlx::Result<Reply> {
+    let LockTable { connections, options, .. } = table;
+    let answer_by = connections.limit(Moment::MAX);
+    let sql = if options.table.contains('.') { "SELECT 1".to_owned() } else { DB::find_schema(&options.table) };
+    if connections.pool.options().get_max_connections() == 1 && is_in_transaction(table, answer_by).await? {
+        tracing::warn!(
+            "the pool's only connection is in a transaction, so the locks become part of it and don't exclude other \
+             clients; outside tests, give the locks their own connections"
+        );
+        return table.repeat(&sql, &[], answer_by).await;
+    }
+    let mut reply = Ok(Reply::default());
+    for precondition in DB::preconditions(options.pooler) {
+        *locked(&connections.precondition) = Some(*precondition);
+        reply = table.repeat(&sql, &[], answer_by).await;
+        if !reply.as_ref().is_err_and(is_refused) {
+            break;
+        }
+    }
+    reply
+}
+
+/// Unlike a precondition, this takes no snapshot, after which PostgreSQL would reject dlock's isolation level.
+async fn is_in_transaction<DB: Dialect>(table: &LockTable<DB>, answer_by: Moment) -> sqlx::Result<bool> {
+    let probe = Statement::bare("SAVEPOINT dlock_probe; RELEASE SAVEPOINT dlock_probe");
+    match table.connections.spawn(probe, answer_by).await {
+        Ok(_) => Ok(true),
+        Err(error) if is_refused(&error) || is_disconnected(&error) => Ok(false),
+        Err(error) => Err(error),
+    }
+}

@@ -1,0 +1,221 @@
+//! One case for each state that a service can leave in its pool. The cases of a database share one server.
+
+use super::{Database, all_connections, cancel_after, client, pool_of};
+use crate::common::{Server, connect};
+use dlock_core::{Config, Error, FencingToken, JobOutcome, Locks, Registry};
+use dlock_fixtures::{Relay, warnings};
+use futures_util::TryStreamExt;
+use sqlx::{Connection, MySql, Pool, Postgres};
+use std::time::Duration;
+
+async fn on_all<DB: Database>(pool: &Pool<DB>, sql: &str) {
+    for mut connection in all_connections(pool).await {
+        DB::execute(&mut connection, sql).await.unwrap();
+    }
+}
+
+async fn runs_job(locks: &Locks, id: &str) -> bool {
+    let run = locks.job("job").once_for(id).run(async |_| Ok::<_, Error>(()));
+    matches!(Box::pin(run).await.unwrap(), JobOutcome::Ran(()))
+}
+
+async fn transactions_are_skipped_and_stay_intact<DB: Database>(server: &Server, parameters: &str) {
+    let other = connect(&server.url()).await.unwrap();
+    // What a handler leaves, how a later one ends it, and how many writes are then stored.
+    let mut cases = vec![
+        ("BEGIN; INSERT INTO writes VALUES (1)", "COMMIT", "1"),
+        ("BEGIN; INSERT INTO writes VALUES (1)", "ROLLBACK", "0"),
+        ("START TRANSACTION READ ONLY", "ROLLBACK", "0"),
+    ];
+    if DB::IS_POSTGRES {
+        cases.push(("BEGIN ISOLATION LEVEL SERIALIZABLE; INSERT INTO writes VALUES (1)", "COMMIT", "1"));
+        cases.push(("BEGIN; INSERT INTO writes VALUES (1); SAVEPOINT s; SELECT 1 / 0", "ROLLBACK TO s; COMMIT", "1"));
+    } else {
+        cases.push(("SET autocommit = 0", "ROLLBACK", "0"));
+        cases.push(("SET autocommit = 0; INSERT INTO writes VALUES (1)", "COMMIT", "1"));
+    }
+    for (number, (left, end, stored)) in cases.into_iter().enumerate() {
+        let pool = pool_of::<DB>(&server.url(), 2);
+        let locks = client(&pool, parameters).await.unwrap();
+        warnings::take();
+        assert_eq!(DB::execute(&mut pool.acquire().await.unwrap(), left).await.is_err(), left.contains('/'));
+        let id = format!("{number}{parameters}");
+        let guard = locks.lock("k").acquire().await.unwrap();
+        assert!(runs_job(&locks, &id).await, "{left}");
+        for mut connection in all_connections(&pool).await {
+            // The other connection has no savepoint.
+            let _ = DB::execute(&mut connection, end).await;
+        }
+        assert!(other.lock("k").try_acquire().await.unwrap().is_none(), "{left}");
+        assert!(!runs_job(&other, &id).await, "{left}");
+        guard.release().await.unwrap();
+        assert_eq!(server.sql("SELECT count(*) FROM writes"), stored, "{left}");
+        assert_eq!(warnings::take().matches("skipping a connection").count(), 1, "{left}");
+        on_all(&pool, "DELETE FROM writes; COMMIT").await;
+    }
+}
+
+async fn cancelled_begin_erases_no_grant_and_no_run<DB: Database>(server: &Server) {
+    let pool = pool_of::<DB>(&server.url(), 2);
+    let locks = client(&pool, "").await.unwrap();
+    let other = connect(&server.url()).await.unwrap();
+    cancel_after(1, Connection::begin(&mut *pool.acquire().await.unwrap())).await;
+    let guard = locks.lock("k").acquire().await.unwrap();
+    assert!(runs_job(&locks, "cancelled").await);
+    on_all(&pool, "ROLLBACK").await;
+    assert!(other.lock("k").try_acquire().await.unwrap().is_none());
+    assert!(!runs_job(&other, "cancelled").await);
+    guard.release().await.unwrap();
+}
+
+async fn pool_without_a_usable_connection_names_the_cause<DB: Database>(server: &Server) {
+    for size in [1, 3] {
+        let pool = pool_of::<DB>(&server.url(), size);
+        let locks = client(&pool, "op_timeout=2s").await.unwrap();
+        on_all(&pool, "BEGIN; INSERT INTO writes VALUES (1)").await;
+        let error = locks.lock("k").try_acquire().await.unwrap_err();
+        assert!(error.is_retryable() && error.to_string().contains("open transaction"), "{}", error.chain());
+        on_all(&pool, "COMMIT").await;
+        assert_eq!(server.sql("SELECT count(*) FROM writes"), size.to_string());
+        locks.lock("k").acquire().await.unwrap().release().await.unwrap();
+        on_all(&pool, "DELETE FROM writes").await;
+    }
+}
+
+async fn test_may_wrap_its_only_connection_in_a_transaction<DB: Database>(server: &Server) {
+    let pool = pool_of::<DB>(&server.url(), 1);
+    on_all(&pool, "BEGIN").await;
+    let locks = client(&pool, "").await.unwrap();
+    assert!(warnings::take().contains("only connection is in a transaction"));
+    assert!(runs_job(&locks, "wrapped").await && !runs_job(&locks, "wrapped").await);
+    on_all(&pool, "ROLLBACK").await;
+    assert!(runs_job(&connect(&server.url()).await.unwrap(), "wrapped").await);
+}
+
+async fn free_lock_needs_no_further_request_and_shows_a_pooler_no_setting<DB: Database>(server: &Server) {
+    let relay = Relay::recording(server.port());
+    let plain = if DB::IS_POSTGRES { "sslmode=disable" } else { "ssl-mode=disabled" };
+    let pool = pool_of::<DB>(&format!("{}?{plain}", relay.url(&server.url())), 1);
+    let locks = client(&pool, "pooler=true").await.unwrap();
+    let connection = pool.acquire().await.unwrap();
+    let before = relay.sent().len();
+    relay.take_round_trips();
+    drop(connection);
+    locks.lock("free").acquire().await.unwrap().release().await.unwrap();
+    let _connection = pool.acquire().await.unwrap();
+    // The pool pings the server twice between two uses of a connection.
+    assert_eq!(relay.round_trips(), 3 + 4 * 2);
+    let sent = String::from_utf8_lossy(&relay.sent()[before..]).into_owned();
+    let visible: String = sent.split("$$").step_by(2).collect();
+    assert!(!visible.contains("; SET ") && !visible.contains("set_config"), "{visible}");
+}
+
+async fn cancelled_fence_leaves_no_transaction<DB: Database>(server: &Server) {
+    let relay = Relay::slow(server.port(), Duration::from_millis(2));
+    let pool = pool_of::<DB>(&relay.url(&server.url()), 1);
+    for polls in 1.. {
+        on_all(&pool, "DELETE FROM writes").await;
+        let ended = cancel_after(polls, dlock_sql::fence::run(&pool, "r", FencingToken(1), async |_| Ok(()))).await;
+        on_all(&pool, "INSERT INTO writes VALUES (1)").await;
+        assert_eq!(server.sql("SELECT count(*) FROM writes"), "1", "after {polls} polls");
+        if ended.transpose().unwrap().is_some() {
+            break;
+        }
+    }
+    // A cancelled body costs no connection, so the session's table survives.
+    on_all(&pool, "CREATE TEMPORARY TABLE of_session (id bigint)").await;
+    let entered = tokio::sync::Notify::new();
+    let body = async |_: &mut DB::Connection| {
+        entered.notify_one();
+        std::future::pending::<sqlx::Result<()>>().await
+    };
+    tokio::select! {
+        ended = dlock_sql::fence::run(&pool, "r", FencingToken(1), body) => panic!("{ended:?}"),
+        () = entered.notified() => {}
+    }
+    on_all(&pool, "SELECT id FROM of_session; DELETE FROM writes").await;
+}
+
+async fn client_keeps_its_table_in_any_schema<DB: Database>(server: &Server) {
+    server.sql("CREATE SCHEMA empty_tenant");
+    for name in ["select", r#"Tenant-é.'$1' "$$" `\; SELECT x"#] {
+        let quote = if DB::IS_POSTGRES { "\"" } else { "`" };
+        let schema = format!("{quote}{}{quote}", name.replace(quote, &quote.repeat(2)));
+        let pool = pool_of::<DB>(&server.url(), 1);
+        on_all(&pool, &format!("CREATE SCHEMA {schema}; {}", DB::switch_to(&schema))).await;
+        if DB::IS_POSTGRES {
+            on_all(&pool, &dlock_sql::postgres_schema("dlock_locks")).await;
+        }
+        let clients = [client(&pool, "").await.unwrap(), client(&pool, "pooler=true").await.unwrap()];
+        let guard = clients[0].lock("k").acquire().await.unwrap();
+        for (locks, tenant) in clients.iter().zip(["empty_tenant", DB::home()]) {
+            on_all(&pool, &DB::switch_to(tenant)).await;
+            assert!(clients[1].lock("k").try_acquire().await.unwrap().is_none(), "{name}");
+            assert_eq!(locks.list("k").try_collect::<Vec<_>>().await.unwrap().len(), 1, "{name}");
+            assert!(runs_job(locks, tenant).await);
+            locks.backend().diagnose().await.unwrap();
+        }
+        guard.release().await.unwrap();
+    }
+}
+
+async fn all_cases<DB: Database>(server: &Server) {
+    server.sql("CREATE TABLE writes (id bigint)");
+    connect(&format!("{}?create=true", server.url())).await.unwrap();
+    Box::pin(free_lock_needs_no_further_request_and_shows_a_pooler_no_setting::<DB>(server)).await;
+    Box::pin(cancelled_fence_leaves_no_transaction::<DB>(server)).await;
+    for parameters in ["", "pooler=true"] {
+        Box::pin(transactions_are_skipped_and_stay_intact::<DB>(server, parameters)).await;
+    }
+    Box::pin(cancelled_begin_erases_no_grant_and_no_run::<DB>(server)).await;
+    Box::pin(pool_without_a_usable_connection_names_the_cause::<DB>(server)).await;
+    Box::pin(test_may_wrap_its_only_connection_in_a_transaction::<DB>(server)).await;
+    Box::pin(client_keeps_its_table_in_any_schema::<DB>(server)).await;
+}
+
+#[tokio::test]
+async fn sessions_of_a_service_affect_no_lock_in_postgres() {
+    all_cases::<Postgres>(&Server::postgres()).await;
+}
+
+#[tokio::test]
+async fn sessions_of_a_service_affect_no_lock_in_mariadb() {
+    let server = Server::mariadb();
+    all_cases::<MySql>(&server).await;
+    // By default, mysqldump locks all tables in this way.
+    let locks = connect(&server.url()).await.unwrap();
+    let dump = pool_of::<MySql>(&server.url(), 1);
+    on_all(&dump, "LOCK TABLES dlock_locks READ").await;
+    let error = locks.lock("backup").try_acquire().await.unwrap_err();
+    assert!(error.to_string().contains("--single-transaction"), "{}", error.chain());
+}
+
+#[tokio::test]
+async fn failover_closes_no_connection_with_a_transaction() {
+    let server = Server::postgres();
+    server.sql("CREATE TABLE writes (id bigint)");
+    let pool = pool_of::<Postgres>(&server.url(), 4);
+    let locks = client(&pool, "").await.unwrap();
+    on_all(&pool, "SET default_transaction_read_only = on").await;
+    let left = "BEGIN READ WRITE; INSERT INTO writes VALUES (1)";
+    Postgres::execute(&mut pool.acquire().await.unwrap(), left).await.unwrap();
+    locks.lock("k").acquire().await.unwrap().release().await.unwrap();
+    on_all(&pool, "COMMIT").await;
+    assert_eq!(server.sql("SELECT count(*) FROM writes"), "1");
+}
+
+#[tokio::test]
+async fn own_thread_warns_only_with_a_shared_pool() {
+    let server = Server::postgres();
+    let count = || warnings::count("own_thread does not protect");
+    assert_eq!(count(), 0);
+    let pool = pool_of::<Postgres>(&server.url(), 2);
+    client(&pool, "").await.unwrap();
+    connect(&format!("{}?own_thread=true", server.url())).await.unwrap();
+    assert_eq!(count(), 0);
+    let _by_url = client(&pool, "own_thread=true").await.unwrap();
+    let mut config = Config::new(server.url().parse().unwrap());
+    config.own_thread = Some(true);
+    Registry::new().with(dlock_sql::driver_with(pool)).connect_with(&config).await.unwrap();
+    assert_eq!(count(), 2);
+}
