@@ -108,7 +108,7 @@ impl<DB: Dialect> LockTable<DB> {
     /// Adds the cause to the error of a first request.
     pub(crate) async fn explained<T>(&self, result: Result<T>) -> Result<T> {
         match (result, &self.connections.login) {
-            (Err(error), Some(login)) => Err(login.explain(error).await),
+            (Err(error), Some(login)) => Err(login.explain(error).await.with_address(self.address())),
             (result, _) => result,
         }
     }
@@ -143,7 +143,11 @@ impl<DB: Dialect> LockTable<DB> {
     }
 
     pub(crate) fn explain(&self, error: sqlx::Error, caller: Caller) -> Error {
-        explain(error, caller, &self.options.table, &self.sql.create)
+        explain(error, caller, &self.options.table, &self.sql.create).with_address(self.address())
+    }
+
+    fn address(&self) -> String {
+        DB::endpoint(&self.connections.pool.connect_options()).address()
     }
 
     pub(crate) async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<i64>> {

@@ -65,6 +65,18 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
+    /// The server's host and port, or its socket, for an error message.
+    pub(crate) fn address(&self) -> String {
+        let Self { host, port, .. } = self;
+        if host.starts_with('/') {
+            host.clone()
+        } else if host.parse::<std::net::Ipv6Addr>().is_ok() {
+            format!("[{host}]:{port}")
+        } else {
+            format!("{host}:{port}")
+        }
+    }
+
     /// Whether everything that `url` says about the place of the locks is true of this endpoint.
     pub(crate) fn serves(&self, url: &StoreUrl) -> Result<bool> {
         let (host, port) = address(url, &|name| match name {

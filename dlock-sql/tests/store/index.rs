@@ -22,7 +22,7 @@ async fn init(url: String) -> String {
 }
 
 /// Creates the table, with this many thousands of unused locks.
-async fn fill(server: &Server, thousands: u32) {
+pub(crate) async fn fill(server: &Server, thousands: u32) {
     init(server.url()).await;
     let idle = r#"1, '{"v":1,"last_token":7,"last_exclusive":7}', '', NULL, 7, '2020-01-01'"#;
     server.sql(&match server {

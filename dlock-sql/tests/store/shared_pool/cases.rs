@@ -75,6 +75,7 @@ async fn pool_without_a_usable_connection_names_the_cause<DB: Database>(server: 
         on_all(&pool, "BEGIN; INSERT INTO writes VALUES (1)").await;
         let error = locks.lock("k").try_acquire().await.unwrap_err();
         assert!(error.is_retryable() && error.to_string().contains("open transaction"), "{}", error.chain());
+        assert!(error.to_string().contains(&format!("127.0.0.1:{}", server.port())), "{error}");
         on_all(&pool, "COMMIT").await;
         assert_eq!(server.sql("SELECT count(*) FROM writes"), size.to_string());
         locks.lock("k").acquire().await.unwrap().release().await.unwrap();
@@ -159,6 +160,21 @@ async fn client_keeps_its_table_in_any_schema<DB: Database>(server: &Server) {
     }
 }
 
+/// The claim of the build ends with a rollback in PostgreSQL, and the build itself commits in MySQL.
+async fn init_builds_the_index_outside_transactions<DB: Database>(server: &Server) {
+    crate::index::fill(server, 10).await;
+    let pool = pool_of::<DB>(&server.url(), 5);
+    for mut connection in all_connections(&pool).await.into_iter().skip(2) {
+        DB::execute(&mut connection, "BEGIN; INSERT INTO writes VALUES (1)").await.unwrap();
+    }
+    let registry = Registry::new().with(dlock_sql::driver_with(pool.clone()));
+    let message = Box::pin(registry.init(&server.url().parse().unwrap())).await.unwrap().unwrap();
+    assert!(message.contains("added its index"), "{message}");
+    assert_eq!(server.sql("SELECT count(*) FROM writes"), "0");
+    on_all(&pool, "COMMIT").await;
+    assert_eq!(server.sql("SELECT count(*) FROM writes"), "3");
+}
+
 async fn all_cases<DB: Database>(server: &Server) {
     server.sql("CREATE TABLE writes (id bigint)");
     connect(&format!("{}?create=true", server.url())).await.unwrap();
@@ -171,6 +187,7 @@ async fn all_cases<DB: Database>(server: &Server) {
     Box::pin(pool_without_a_usable_connection_names_the_cause::<DB>(server)).await;
     Box::pin(test_may_wrap_its_only_connection_in_a_transaction::<DB>(server)).await;
     Box::pin(client_keeps_its_table_in_any_schema::<DB>(server)).await;
+    Box::pin(init_builds_the_index_outside_transactions::<DB>(server)).await;
 }
 
 #[tokio::test]
