@@ -27,7 +27,7 @@ pub fn driver() -> Driver {
 /// Like [`driver`], but sends its statements through the application's own `sqlx` 0.9 pool: see
 /// [`SqlStore::from_pool`].
 ///
-/// The pool serves each URL that names the pool's host, port, database and user, or leaves them out, as
+/// The pool serves each URL that names the pool's host, port, database and user, or omits them, as
 /// `postgres://?prefix=shop` does. The pool's password and TLS settings then apply instead of the URL's. Any other URL,
 /// such as the other half of a move, gets connections of its own.
 pub fn driver_with<DB: SqlDatabase>(pool: Pool<DB>) -> Driver {
@@ -88,7 +88,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// Cancel-safe.
     ///
     /// # Errors
-    /// Fails if the URL is wrong, or if the database does not reply within `op_timeout`. Also fails if the table is
+    /// Fails if the URL is wrong, or if the database does not respond within `op_timeout`. Also fails if the table is
     /// missing or has a different schema version.
     pub async fn connect(url: &StoreUrl) -> Result<Self> {
         Self::open(with_own_pool(url)?).await
@@ -96,15 +96,15 @@ impl<DB: SqlDatabase> SqlStore<DB> {
 
     /// Creates or upgrades the tables in the database at the given URL. Returns a message for `dlock init`.
     ///
-    /// If the table has 10,000 rows of unused locks, also adds the index for listings while other clients go on. That
-    /// may take minutes, and a warning in the log then says why. If the index is not ready afterwards, the message
+    /// If the table has 10,000 rows of unused locks, also adds the index for listings while other clients keep running.
+    /// That may take minutes, and a warning in the log then says why. If the index is not ready afterwards, the message
     /// says so.
     ///
     /// # Cancel safety
     /// If the future is dropped, MySQL may have created only some of the tables. Call `init` again to create the rest.
     ///
     /// # Errors
-    /// Fails if the database does not reply within `op_timeout`, or if the user is not allowed to create tables.
+    /// Fails if the database does not respond within `op_timeout`, or if the user is not allowed to create tables.
     pub async fn init(url: &StoreUrl) -> Result<String> {
         with_own_pool::<DB>(url)?.init().await
     }

@@ -68,7 +68,7 @@ pub(crate) fn judge(reply: &Reply, table: &str, found: &Found, replication: &Rep
         }
     }
     if replication.is_hidden {
-        let advice = "without the right PROCESS, this user can't see whether the server is a replica that allows \
+        let advice = "without the PROCESS privilege, this user can't see whether the server is a replica that allows \
                       writes; check that the URL names the primary";
         diagnosis.unknown("replica", advice);
     } else if is_not("sources", &["0"]) {

@@ -249,9 +249,9 @@ pub(crate) fn explain(error: sqlx::Error, caller: Caller, table: &str, create: &
     let io = if let sqlx::Error::Io(error) = &error { Some(error.kind()) } else { None };
     let message = match problem {
         Problem::Login if mysql_number(&error) == Some(3159) => {
-            "the database refuses connections without TLS; write tls=require or tls=verify-full".into()
+            "the database rejects connections without TLS; write tls=require or tls=verify-full".into()
         }
-        Problem::Login => "the database refused the credentials; check the user and the password in the URL".into(),
+        Problem::Login => "the database rejected the credentials; check the user and the password in the URL".into(),
         Problem::Database => "the database or schema does not exist; create it, or name another one in the URL".into(),
         Problem::Right if caller == Caller::Init => {
             format!("this user may not create or change the table {table}; let another user run: {create}")
@@ -293,11 +293,11 @@ pub(crate) fn explain(error: sqlx::Error, caller: Caller, table: &str, create: &
         Problem::Busy if is_cut_off(&error) => "this Galera node is starting, or is cut off from most of the others; \
                                                 if it stays so, use another node"
             .into(),
-        Problem::Busy => "the database did not answer in time, or can't serve requests now".into(),
+        Problem::Busy => "the database did not respond in time, or can't serve requests now".into(),
         Problem::Tls => "the TLS connection failed; check the server's certificate, and tls and ca in the URL".into(),
         Problem::Closed => "the connection pool is closed".into(),
         Problem::Options => "the connection options are wrong; check the URL".into(),
-        Problem::Unsupported | Problem::Other => "the database answered with an error".into(),
+        Problem::Unsupported | Problem::Other => "the database returned an error".into(),
     };
     let is_missing = problem == Problem::Table && caller == Caller::Store;
     let error = Error::new(problem.kind(), message).with_effect(effect).with_source(error);

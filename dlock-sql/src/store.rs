@@ -99,7 +99,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// Cancel-safe: the rows that were not deleted stay for the next call.
     ///
     /// # Errors
-    /// Fails if the database does not reply, or if this user is not allowed to delete rows.
+    /// Fails if the database does not respond, or if this user is not allowed to delete rows.
     pub async fn purge_unused(&self, unused_for: Duration) -> Result<u64> {
         self.purger.purge(self, "", unused_for).await
     }

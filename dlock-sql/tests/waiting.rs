@@ -186,7 +186,7 @@ async fn a_refused_gate_is_reported_once_with_its_cause() {
         clients[0].lock("k").acquire().await.unwrap().release().await.unwrap();
     }
     let text = warnings::take();
-    assert!(text.lines().count() == 1 && text.contains("has refused") && text.contains("permission denied"), "{text}");
+    assert!(text.lines().count() == 1 && text.contains("rejected") && text.contains("permission denied"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

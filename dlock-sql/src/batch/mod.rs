@@ -26,10 +26,10 @@ pub(crate) fn note_refusal<DB: Dialect>(table: &LockTable<DB>, error: &Error) {
     let Some(error) = driver_error(error).filter(|error| is_refused(error)) else { return };
     let warning = if classify(error).0 == Problem::Unsupported {
         table.updates_many.store(false, Ordering::Relaxed);
-        "the database has refused a statement for many locks, so each lock gets its own"
+        "the database rejected a statement for many locks, so each lock gets its own"
     } else {
         // A constraint or a row policy may have refused only one of the keys.
-        "the database has refused a statement for many locks; trying these locks one by one"
+        "the database rejected a statement for many locks; trying these locks one by one"
     };
     table.connections.warn_once(warning, error);
 }

@@ -89,7 +89,7 @@ impl<DB: Dialect> Connections<DB> {
                     Err(error) if has_state(&error, &OTHER_SESSION) => self.do_without_sessions(SEEMS_POOLED, &error),
                     Err(error) if lacks_language(&error) => {
                         self.prepares.store(false, Ordering::Relaxed);
-                        self.warn_once("the database has refused PL/pgSQL, so it plans each statement again", &error);
+                        self.warn_once("the database rejected PL/pgSQL, so it plans each statement again", &error);
                     }
                     reply => return reply.inspect_err(|_| borrowed.prepared.clear()),
                 }
@@ -118,7 +118,7 @@ impl<DB: Dialect> Connections<DB> {
             Err(error) if is_wrong_server(error) => {
                 // Reads still work, so a waiter would otherwise see a free lock, and no reason why it does not get it.
                 if has_state(error, &["25006"]) {
-                    self.warn_once("the database refuses writes, because it or this user is read-only", error);
+                    self.warn_once("the database rejects writes, because it or this user is read-only", error);
                 }
                 if self.login.is_some() {
                     self.idle.discard_all();

@@ -179,7 +179,7 @@ impl ListenTask {
             && is_refused(error)
         {
             let warning =
-                "the database has refused notifications, so waiters poll; with pooler=true in the URL, they don't ask";
+                "the database rejected notifications, so waiters poll; with pooler=true in the URL, they don't ask";
             self.table.connections.warn_once(warning, error);
         }
         let mut listener = connected?;

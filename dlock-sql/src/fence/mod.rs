@@ -52,8 +52,8 @@ pub use crate::database::SqlDatabase as Fenced;
 /// The transaction begins with [`admit`], so no earlier holder can write afterwards. Use `run` for every read and write
 /// under the lock. You can call it more than once.
 ///
-/// If `body` fails, the transaction is rolled back. `body` may pause for any time, so the successors of a holder that
-/// is frozen in it get errors. [`Fence::run`] ends such a transaction, and lets the body return its own error type.
+/// If `body` fails, the transaction is rolled back. `body` has no timeout, so if a holder freezes in it, later holders
+/// get errors. Prefer [`Fence::run`], which ends such a transaction, and lets the body return its own error type.
 ///
 /// # Cancel safety
 /// If the future is dropped before the commit, nothing changes. If the future is dropped during the commit, the
@@ -96,9 +96,9 @@ pub async fn run<DB: SqlDatabase, T>(
 /// - [`ErrorKind::LeaseLost`], with a [`StaleToken`] as its source, if the table already contains a larger token for
 ///   `resource`. Roll back the transaction.
 /// - [`ErrorKind::InvalidConfig`] if the table is missing. The message contains the SQL that creates it.
-/// - [`ErrorKind::Unavailable`] if the database does not reply, or if another transaction keeps the row for too long.
-///   Under `REPEATABLE READ` or `SERIALIZABLE` isolation, this error can also mean that a concurrent transaction has
-///   stored a token for `resource`.
+/// - [`ErrorKind::Unavailable`] if the database does not respond, or if another transaction keeps the row locked for
+///   too long. Under `REPEATABLE READ` or `SERIALIZABLE` isolation, this error can also mean that a concurrent
+///   transaction has stored a token for `resource`.
 pub async fn admit<DB: SqlDatabase>(
     transaction: &mut Transaction<'_, DB>,
     resource: &str,
@@ -125,7 +125,7 @@ pub async fn admit_in<DB: SqlDatabase>(
 }
 
 /// Like [`admit`], for the [`fence_floor`](dlock_core::Held::fence_floor) of a shared lock or a permit. Fails only if a
-/// later exclusive holder has used `resource`. After the commit, the fence refuses all earlier exclusive holders.
+/// later exclusive holder has used `resource`. After the commit, the fence rejects all earlier exclusive holders.
 ///
 /// Other readers wait until this transaction ends. With [`Fence::run`], they don't.
 ///

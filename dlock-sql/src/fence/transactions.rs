@@ -77,7 +77,7 @@ impl<DB: SqlDatabase> Fence<DB> {
     /// If the future is dropped before the commit, the body changes nothing. During the commit, the outcome is unknown.
     ///
     /// # Errors
-    /// The body's own error as it is, the errors of [`admit`](super::admit), and `LeaseLost` if `held` is no longer
+    /// The body's own error unchanged, the errors of [`admit`](super::admit), and `LeaseLost` if `held` is no longer
     /// valid. If the commit fails, [`Error::effect`] tells whether it may have succeeded.
     pub async fn run<T, E: From<Error>>(
         &self,
@@ -114,15 +114,15 @@ impl<DB: SqlDatabase> Fence<DB> {
     /// Deletes the rows of the resources that nobody has used for `unused_for` (at least an hour), and returns their
     /// number.
     ///
-    /// Choose a time above your longest TTL. [`run`](Self::run) then stays safe, because it checks the lease after it
-    /// has created a row. The functions that take only a token can't do that, so for them the time must be one that
-    /// no holder can outlive.
+    /// Choose a duration above your longest TTL. [`run`](Self::run) then stays safe, because it checks the lease after
+    /// it has created a row. The functions that take only a token can't do that, so for them the duration must exceed
+    /// the lifetime of any holder.
     ///
     /// # Cancel safety
     /// Cancel-safe.
     ///
     /// # Errors
-    /// Fails if the database does not reply, or if this user may not delete rows.
+    /// Fails if the database does not respond, or if this user may not delete rows.
     pub async fn purge_unused(&self, unused_for: Duration) -> Result<u64> {
         // One statement outside a transaction, so that a client that freezes here keeps no row locked.
         let deleted = async {

@@ -22,8 +22,8 @@ use tokio::sync::{Semaphore, watch};
 /// How long a write waits for the gate's connection, if another statement has borrowed it.
 const BORROWED: Duration = Duration::from_millis(50);
 
-const REFUSED: &str = "the database has refused a statement of the gate, so it no longer orders this client's \
-                       waiters; with pooler=true in the URL, the client sends no such statement";
+const REFUSED: &str = "the database rejected a statement of the server-side queue, so it no longer orders this \
+                       client's waiters; with pooler=true in the URL, the client sends no such statement";
 
 #[derive(Debug)]
 pub(crate) struct SqlGates<DB: Dialect> {
@@ -137,7 +137,7 @@ impl<DB: Dialect> Gates<i64> for SqlGates<DB> {
             if is_refused(&error) && classify(&error).0 == Problem::Other {
                 self.table
                     .connections
-                    .warn_once("the database has refused a request for a lock; trying another statement", &error);
+                    .warn_once("the database rejected a request for a lock; trying another statement", &error);
             } else {
                 note_refusal(&self.table, &error);
             }

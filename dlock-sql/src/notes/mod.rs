@@ -88,6 +88,6 @@ fn checked(name: &LockKey, text: String) -> Result<String> {
     }
     Err(Error::new(
         ErrorKind::Corrupt,
-        format!("the row of the note {name} has other data; delete it if it is not needed"),
+        format!("the metadata row of {name} contains unexpected data; delete it if it is not needed"),
     ))
 }

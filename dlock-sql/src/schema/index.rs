@@ -237,7 +237,7 @@ impl<'a, DB: SqlDatabase> Index<'a, DB> {
             State::Missing | State::Unfinished if idle >= MANY_ROWS => diagnosis.warn(
                 "index",
                 "`dlock ls` reads every row, because the index for listings is missing; the table's owner can add it \
-                 with `dlock init` while locks go on",
+                 with `dlock init` while clients keep running",
             ),
             State::Missing => diagnosis.ok("index", format!("listings need no index below {MANY_ROWS} unused locks")),
             State::Unfinished => {

@@ -54,7 +54,7 @@ pub struct Admission {
 }
 
 impl Admission {
-    /// Judges the number that the query has returned.
+    /// Checks the token that the query has returned.
     ///
     /// # Errors
     /// [`StaleToken`] if a later holder has used the resource.
@@ -108,7 +108,7 @@ impl SqlFence {
     }
 
     /// Makes the server close the connection if the transaction pauses for longer than the time limit. Otherwise, a
-    /// frozen holder would keep the row from its successors.
+    /// frozen holder would keep the row locked, and block later holders.
     pub fn limit_pauses(&self) -> String {
         let seconds = self.seconds;
         match self.dialect {
@@ -119,7 +119,7 @@ impl SqlFence {
         }
     }
 
-    /// Undoes the time limits after the transaction. `None` for PostgreSQL, where they end with it.
+    /// Restores the session's timeouts after the transaction. `None` for PostgreSQL, where they end with it.
     pub fn restore_session(&self) -> Option<String> {
         (self.dialect == Dialect::MySql).then(|| {
             format!(
@@ -170,13 +170,13 @@ impl SqlFence {
         self.admission(&script, &second, floor)
     }
 
-    /// Deletes the rows of the resources that nobody has used for `unused_for`, which counts as at least an hour. Run
-    /// the statements outside a transaction, and don't prepare them. They skip a row that a transaction has locked.
+    /// Deletes the rows of the resources that nobody has used for `unused_for`, which is raised to at least an hour.
+    /// Run the statements outside a transaction, and don't prepare them. They skip a row that a transaction has locked.
     /// Before MySQL 8.0 and MariaDB 10.6, they wait for it, and other fences may wait for them.
     ///
-    /// Without its row, a resource admits any token. So choose a time above your longest TTL, and call
-    /// [`Held::check`](dlock_core::Held::check) after each admission. If you have only a token, choose a time that no
-    /// holder can outlive.
+    /// Without its row, a resource admits any token. So choose a duration above your longest TTL, and call
+    /// [`Held::check`](dlock_core::Held::check) after each admission. If you have only a token, choose a duration that
+    /// exceeds the lifetime of any holder.
     pub fn purge_unused(&self, unused_for: Duration) -> String {
         let seconds = unused_for.clamp(HOUR, HOUR * 24 * 365 * 50).as_secs();
         let limit = format!("{} - INTERVAL '{seconds}' SECOND", self.now());
