@@ -30,6 +30,9 @@ pub fn driver() -> Driver {
 ///
 /// dlock ignores the client's concerns and read preference, and never shuts the client down. While tasks wait for a
 /// lock on a replica set, a change stream takes one connection of its pool.
+///
+/// Call [`Locks::close`](dlock_core::Locks::close) before [`Client::shutdown`]. Otherwise the shutdown hangs for as
+/// long as a task waits for a lock, for example on a standby, because the change stream keeps a session open.
 pub fn driver_with(client: Client) -> Driver {
     driver_for(Some(client))
 }

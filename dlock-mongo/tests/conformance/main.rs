@@ -39,6 +39,7 @@ fn own_tests() -> ExitCode {
         urls::wrong_url_is_refused_without_showing_the_password,
         urls::url_of_an_application_works_and_gets_safe_concerns,
         urls::own_client_serves_only_urls_without_a_host,
+        urls::own_client_shuts_down_after_the_locks_are_closed,
         urls::tls_checks_the_server_and_logs_in_with_a_certificate,
         names::srv_names_and_cloud_logins,
         requests::free_lock_takes_two_round_trips_and_a_waiter_is_woken,

@@ -1,10 +1,13 @@
 //! The URLs and the clients that applications already have.
 
-use crate::common::{SECRET, assert_error, assert_finding, connect, raw_client, registry, run, use_lock, with_users};
-use dlock_core::ErrorKind::{InvalidConfig, Unauthorized, Unavailable};
+use crate::common::{
+    SECRET, assert_error, assert_finding, connect, raw_client, registry, run, until, use_lock, with_users,
+};
+use dlock_core::ErrorKind::{Closed, InvalidConfig, Unauthorized, Unavailable};
 use dlock_core::{Registry, Severity};
 use dlock_fixtures::{Certificate, MongoOptions, MongoServer, PATIENT, Relay};
 use mongodb::bson::doc;
+use std::time::Duration;
 
 pub(crate) async fn wrong_url_is_refused_without_showing_the_password() {
     assert_error(connect("mongodb:///shop").await, InvalidConfig, "needs a host");
@@ -85,6 +88,23 @@ pub(crate) async fn own_client_serves_only_urls_without_a_host() {
     locks.close().await.unwrap();
     run(&client, "test", doc! { "ping": 1 }).await;
     assert_error(registry.connect("mongodb://127.0.0.1:1").await, Unavailable, "127.0.0.1:1");
+}
+
+pub(crate) async fn own_client_shuts_down_after_the_locks_are_closed() {
+    let server = MongoServer::start();
+    let _held = connect(&server.url()).await.unwrap().lock("leader").acquire().await.unwrap();
+    let client = raw_client(&server.url()).await;
+    let registry = Registry::new().with(dlock_mongo::driver_with(client.clone()));
+    let standby = registry.connect(&format!("mongodb://?{PATIENT}")).await.unwrap();
+    let lock = standby.lock("leader");
+    let waiter = tokio::spawn(async move { lock.acquire().await });
+    let streams = doc! { "currentOp": 1, "op": "getmore", "command.collection": "dlock_locks" };
+    let has_stream = async || !run(&client, "admin", streams.clone()).await.get_array("inprog").unwrap().is_empty();
+    until("the standby has a change stream", has_stream).await;
+
+    standby.close().await.unwrap();
+    tokio::time::timeout(Duration::from_secs(30), client.shutdown()).await.expect("no session is left open");
+    assert_error(waiter.await.unwrap(), Closed, "closed");
 }
 
 pub(crate) async fn tls_checks_the_server_and_logs_in_with_a_certificate() {
