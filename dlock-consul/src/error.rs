@@ -77,7 +77,7 @@ fn classify(status: u16, text: &str, scope: &Scope) -> (ErrorKind, Effect, Strin
         401 => (
             ErrorKind::Unauthorized,
             Effect::NotApplied,
-            "the server, or a proxy in front of it, refused the login; check CONSUL_HTTP_AUTH and the ACL token"
+            "the server, or a proxy in front of it, refused the credentials; check CONSUL_HTTP_AUTH and the ACL token"
                 .to_owned(),
         ),
         _ if is("Enterprise feature") => (
@@ -86,6 +86,11 @@ fn classify(status: u16, text: &str, scope: &Scope) -> (ErrorKind, Effect, Strin
             "only Consul Enterprise has namespaces and partitions; remove ns and partition from the URL, or unset \
              CONSUL_NAMESPACE and CONSUL_PARTITION"
                 .to_owned(),
+        ),
+        403 | 409 | 500 if is("Permission denied: anonymous token") => (
+            ErrorKind::Unauthorized,
+            Effect::NotApplied,
+            "the servers need credentials; set an ACL token in the URL or in CONSUL_HTTP_TOKEN".to_owned(),
         ),
         403 | 409 | 500 if status == 403 || is("Permission denied") => (
             ErrorKind::Unauthorized,

@@ -71,8 +71,12 @@ pub(crate) fn refusal(reply: &Reply, settings: &Settings) -> Error {
                 "the service throttles the container; give it more request units, or use fewer clients per lock";
             (ErrorKind::Unavailable, message.to_owned())
         }
+        Status::Unauthorized if reply.status == 401 => {
+            let message = "the service refused the credentials; check the key or the token, and this machine's clock";
+            (ErrorKind::Unauthorized, message.to_owned())
+        }
         Status::Unauthorized => {
-            let message = "the service refused the credentials; check the key, the account's firewall, this machine's \
+            let message = "the service denies these credentials access; check the account's firewall, this machine's \
                            clock, and that the identity has the role Cosmos DB Built-in Data Contributor (az cosmosdb \
                            sql role assignment create); only a key can create the container";
             (ErrorKind::Unauthorized, message.to_owned())

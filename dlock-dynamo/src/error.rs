@@ -127,7 +127,8 @@ pub(crate) fn from_sdk<E: ServiceError>(error: SdkError<E>, was_sent: bool, tabl
             )
         }
         (ErrorKind::Unauthorized, code) if is_skewed(code) => {
-            "the service refused the signature; check the secret key and this machine's clock".to_owned()
+            "the service refused the signature; check the secret key of the credentials, and this machine's clock"
+                .to_owned()
         }
         (ErrorKind::Unauthorized, _) => "there are no credentials, or the service refused them; check \
                                          AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN"
@@ -191,12 +192,7 @@ fn explain_throttling<E: ServiceError>(error: &SdkError<E>, table: &str) -> Stri
 
 /// Joins the messages from the error, its sources and the service's reply, in that order.
 fn text_of<E: ServiceError>(error: &SdkError<E>) -> String {
-    let mut text = error.to_string();
-    let mut next = error.source();
-    while let Some(source) = next {
-        text = format!("{text}: {source}");
-        next = source.source();
-    }
+    let text = dlock_credentials::text_of(error);
     match error {
         SdkError::ServiceError(service) => match service.err().message() {
             Some(message) if !text.contains(message) => format!("{text}: {message}"),

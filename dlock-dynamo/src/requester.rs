@@ -13,7 +13,7 @@ use aws_sdk_dynamodb::error::{BoxError, SdkError};
 use aws_sdk_dynamodb::primitives::{DateTime, DateTimeFormat};
 use aws_smithy_async::time::TimeSource;
 use dlock_core::record::{ClockReading, retry_throttled};
-use dlock_core::{Clock, Moment, Result};
+use dlock_core::{Clock, Error, Moment, Result};
 use dlock_http::{CredentialCache, Pauses};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -54,7 +54,7 @@ impl TimeSource for SigningClock {
     }
 }
 
-/// Records when a request was sent, and reads the `Date` header of the reply.
+/// Records when and where a request was sent, and reads the `Date` header of the reply.
 #[derive(Clone, Debug)]
 pub(crate) struct Timing(Arc<TimingState>);
 
@@ -62,7 +62,18 @@ pub(crate) struct Timing(Arc<TimingState>);
 struct TimingState {
     requester: Requester,
     sent: OnceLock<Moment>,
+    uri: OnceLock<String>,
     reading: OnceLock<ClockReading>,
+}
+
+impl Timing {
+    /// Adds the address to which the request went.
+    fn locate(&self, error: Error) -> Error {
+        match self.0.uri.get().and_then(|uri| uri.parse().ok()) {
+            Some(uri) => error.with_address(dlock_http::address_of(&uri)),
+            None => error,
+        }
+    }
 }
 
 impl Intercept for Timing {
@@ -72,10 +83,11 @@ impl Intercept for Timing {
 
     fn read_before_transmit(
         &self,
-        _: &BeforeTransmitInterceptorContextRef<'_>,
+        context: &BeforeTransmitInterceptorContextRef<'_>,
         _: &RuntimeComponents,
         _: &mut ConfigBag,
     ) -> Result<(), BoxError> {
+        let _ = self.0.uri.set(context.request().uri().to_owned());
         let _ = self.0.sent.set(self.0.requester.clock.now());
         Ok(())
     }
@@ -109,11 +121,12 @@ pub(crate) struct Reply<T, E> {
     /// The time on the service's clock, if the reply had a `Date` header.
     pub(crate) reading: Option<ClockReading>,
     was_sent: bool,
+    timing: Timing,
 }
 
 impl<T, E: ServiceError> Reply<T, E> {
     pub(crate) fn into_output(self, table: &str) -> Result<(T, Option<ClockReading>)> {
-        let output = self.result.map_err(|error| from_sdk(error, self.was_sent, table))?;
+        let output = self.result.map_err(|error| self.timing.locate(from_sdk(error, self.was_sent, table)))?;
         Ok((output, self.reading))
     }
 
@@ -166,8 +179,8 @@ impl Requester {
     {
         let attempt = || async {
             match self.send(answer_by, &send).await? {
-                Reply { result: Err(error), was_sent, .. } if was_sent && is_server_failure(&error) => {
-                    Err(from_sdk(error, was_sent, table))
+                Reply { result: Err(error), was_sent, timing, .. } if was_sent && is_server_failure(&error) => {
+                    Err(timing.locate(from_sdk(error, was_sent, table)))
                 }
                 reply => Ok(reply),
             }
@@ -225,12 +238,16 @@ impl Requester {
         F: Future<Output = Result<T, SdkError<E>>> + Send,
     {
         let _connection = self.connections.wait(&self.clock, answer_by).await;
-        let timing =
-            Timing(Arc::new(TimingState { requester: self.clone(), sent: OnceLock::new(), reading: OnceLock::new() }));
+        let timing = Timing(Arc::new(TimingState {
+            requester: self.clone(),
+            sent: OnceLock::new(),
+            uri: OnceLock::new(),
+            reading: OnceLock::new(),
+        }));
         // The box keeps this future small, because the AWS client's futures are large.
         let result = self.clock.timeout_at(answer_by, Box::pin(send(timing.clone()))).await;
         let was_sent = timing.0.sent.get().is_some();
-        let result = result.ok_or_else(|| no_answer(was_sent))?;
-        Ok(Reply { result, reading: timing.0.reading.get().copied(), was_sent })
+        let result = result.ok_or_else(|| timing.locate(no_answer(was_sent)))?;
+        Ok(Reply { result, reading: timing.0.reading.get().copied(), was_sent, timing })
     }
 }

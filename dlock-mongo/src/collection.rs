@@ -7,7 +7,7 @@
 //! is current (rule E4). [`Marks`] keeps such writes rare.
 
 use crate::deployment::{Deployment, Reply};
-use crate::error::{DUPLICATE_KEY, Failure, NOT_AUTHORIZED, strange_reply};
+use crate::error::{DUPLICATE_KEY, Failure, NO_LOGIN, NOT_AUTHORIZED, strange_reply};
 use crate::marks::Marks;
 use dlock_core::backend::random_id;
 use dlock_core::record::ClockReading;
@@ -275,7 +275,7 @@ impl Collection {
 
     /// Names the rights for a command, if the server has refused it for lack of them.
     pub(crate) fn needs(&self, rights: &str, failure: Failure) -> Error {
-        if failure.code != Some(NOT_AUTHORIZED) {
+        if failure.code != Some(NOT_AUTHORIZED) || failure.error.message() == NO_LOGIN {
             return failure.error;
         }
         let message = format!(

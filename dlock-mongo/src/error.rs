@@ -112,16 +112,21 @@ pub(crate) fn explain(error: &mongodb::error::Error) -> Error {
 }
 
 const LACKS_FEATURE: &str = "the server lacks a feature that locks need; use MongoDB itself, version 5.0 or newer";
+pub(crate) const NO_LOGIN: &str = "the server needs credentials; log in with a user and a password in the URL";
 const WRONG_LOGIN: &str = "the server refused the credentials; check the user, the password and authSource";
 
 /// Explains an error code of the server.
 pub(crate) fn refused(code: i32, reason: &str) -> Error {
     let (kind, effect, message) = match code {
+        NOT_AUTHORIZED if reason.ends_with("requires authentication") => {
+            return Error::new(ErrorKind::Unauthorized, NO_LOGIN);
+        }
         // The reason quotes the whole command.
         NOT_AUTHORIZED => {
             return Error::new(ErrorKind::Unauthorized, "the user lacks a permission; run `dlock doctor`");
         }
         18 => (ErrorKind::Unauthorized, Effect::NotApplied, WRONG_LOGIN),
+        8_000 if reason.starts_with("bad auth") => (ErrorKind::Unauthorized, Effect::NotApplied, WRONG_LOGIN),
         8_000 => {
             (ErrorKind::Unauthorized, Effect::NotApplied, "Atlas refused the request; check the user and its roles")
         }

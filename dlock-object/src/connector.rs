@@ -25,6 +25,7 @@ pub(crate) struct Outcome {
     answer_by: Moment,
     /// Whether the service may have received the request.
     pub(crate) was_sent: AtomicBool,
+    address: OnceLock<String>,
     pub(crate) reading: OnceLock<ClockReading>,
     pub(crate) refusal: OnceLock<Refusal>,
 }
@@ -41,7 +42,21 @@ pub(crate) struct Connector {
 
 impl Outcome {
     pub(crate) fn new(answer_by: Moment) -> Self {
-        Self { answer_by, was_sent: AtomicBool::new(false), reading: OnceLock::new(), refusal: OnceLock::new() }
+        Self {
+            answer_by,
+            was_sent: AtomicBool::new(false),
+            address: OnceLock::new(),
+            reading: OnceLock::new(),
+            refusal: OnceLock::new(),
+        }
+    }
+
+    /// Adds the address to which the request went.
+    pub(crate) fn locate(&self, error: Error) -> Error {
+        match self.address.get() {
+            Some(address) => error.with_address(address),
+            None => error,
+        }
     }
 }
 
@@ -103,6 +118,7 @@ impl Connector {
             // connection, and its next request would fail.
             request.headers_mut().insert("expect", HeaderValue::from_static("100-continue"));
         }
+        let _ = outcome.address.set(dlock_http::address_of(request.uri()));
         let path = request.uri().path().to_owned();
         self.pauses.wait(&path, outcome.answer_by).await;
         outcome.was_sent.store(true, Ordering::Relaxed);

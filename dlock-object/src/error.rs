@@ -16,7 +16,7 @@ pub(crate) struct Refusal {
     message: String,
 }
 
-const DENIED: &str = "denies access; check the credentials, which need";
+const DENIED: &str = "denies access; the credentials need";
 
 impl Refusal {
     /// All supported services reply with XML.
@@ -76,6 +76,19 @@ impl Refusal {
         matches!(&*self.code, "SignatureDoesNotMatch" | "RequestTimeTooSkewed" | "RequestExpired")
     }
 
+    /// Whether the service does not know who the client is, so that no permission would help.
+    fn is_failed_authentication(&self) -> bool {
+        // Azure and its emulator use different codes with this text.
+        let is_unknown = self.message.starts_with("Server failed to authenticate")
+            || matches!(
+                &*self.code,
+                "InvalidAccessKeyId" | "InvalidTokenId" | "InvalidSecurity" | "AuthenticationFailed"
+            );
+        self.status == 401
+            || (self.status == 403 && is_unknown)
+            || matches!(&*self.code, "ExpiredToken" | "InvalidToken" | "TokenRefreshRequired")
+    }
+
     /// Returns three things: the error kind, whether the request may have taken effect, and advice for the user.
     fn classify(&self) -> (ErrorKind, Effect, &'static str) {
         let (kind, advice) = match (self.status, &*self.code) {
@@ -87,9 +100,10 @@ impl Refusal {
             _ if self.is_bad_signature() => {
                 (ErrorKind::Unauthorized, "refused the signature; check the credentials and this machine's clock")
             }
-            (401 | 403, _) | (_, "ExpiredToken" | "InvalidToken" | "TokenRefreshRequired") => {
-                (ErrorKind::Unauthorized, DENIED)
+            _ if self.is_failed_authentication() => {
+                (ErrorKind::Unauthorized, "refused the credentials; check that they are correct and have not expired")
             }
+            (403, _) => (ErrorKind::Unauthorized, DENIED),
             // A redirect without an error code may come from a proxy, for example during maintenance.
             (300..400, "") | (400, "RequestTimeout") => {
                 (ErrorKind::Unavailable, "can't serve requests now; try again later")
@@ -198,6 +212,22 @@ mod tests {
         let text =
             from_store(error, Some(&Refusal::new(400, body.as_bytes())), true, "the bucket", Provider::S3).chain();
         assert!(text.ends_with("status 400, ExpiredToken: It has expired.") && !text.contains("hunter2"), "{text}");
+    }
+
+    #[test]
+    fn only_a_known_client_gets_advice_on_permissions() {
+        for (status, code, is_known) in [
+            (403, "AccessDenied", true),
+            (403, "AuthorizationPermissionMismatch", true),
+            (403, "InvalidAccessKeyId", false),
+            (403, "SignatureDoesNotMatch", false),
+            (403, "AuthenticationFailed", false),
+            (401, "AuthenticationRequired", false),
+            (400, "ExpiredToken", false),
+        ] {
+            let (kind, _, advice) = refusal(status, code).classify();
+            assert_eq!((kind, advice == DENIED), (ErrorKind::Unauthorized, is_known), "{code}");
+        }
     }
 
     #[test]

@@ -36,6 +36,7 @@ impl<T> Reply<T> {
         let was_sent = self.outcome.was_sent.load(Ordering::Relaxed);
         self.result
             .map_err(|error| from_store(error, self.outcome.refusal.get(), was_sent, bucket_description, self.provider))
+            .map_err(|error| self.outcome.locate(error))
     }
 }
 
@@ -100,7 +101,7 @@ impl Requester {
             extensions.insert(outcome.clone());
             // Box the `object_store` future, because it is large and would bloat this one.
             let result = self.clock.timeout_at(answer_by, Box::pin(send(extensions))).await;
-            let result = result.ok_or_else(|| no_answer(outcome.was_sent.load(Ordering::Relaxed)))?;
+            let result = result.ok_or_else(|| outcome.locate(no_answer(outcome.was_sent.load(Ordering::Relaxed))))?;
             Ok::<_, dlock_core::Error>(Reply { result, outcome, provider: self.provider })
         };
         self.credentials.wait(answer_by).await?;

@@ -103,7 +103,7 @@ async fn one_reachable_host_is_enough() {
     let port = dlock_fixtures::free_port();
     let error = ConsulBackend::connect(&format!("consul://127.0.0.1:{port}").parse().unwrap()).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
-    assert!(error.to_string().contains("nothing listens there"), "{error}");
+    assert!(error.to_string().contains("nothing listens at this address"), "{error}");
     let server = ConsulServer::start();
     let url = format!("consul://127.0.0.1:{port},127.0.0.1:{}", server.port());
     let locks = Locks::new(ConsulBackend::connect(&url.parse().unwrap()).await.unwrap()).unwrap();

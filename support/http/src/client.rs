@@ -1,7 +1,7 @@
 //! [`HttpClient`]: sends requests over pooled connections.
 
 use crate::connector::{Connector, ProxyError, is_forwarded};
-use crate::error::{PROXY_LOGIN, from_http, no_answer};
+use crate::error::{PROXY_LOGIN, address_of, from_http, no_answer};
 use crate::proxy::Proxy;
 use crate::reply::Reply;
 use crate::tls::{Tls, TlsSettings};
@@ -91,13 +91,15 @@ impl HttpClient {
     /// [`Unavailable`](dlock_core::ErrorKind::Unavailable) if there is no complete reply by `answer_by`.
     /// [`Error::effect`](dlock_core::Error::effect) says whether the server may have carried out the request.
     pub async fn send(&self, request: Request<Bytes>, answer_by: Moment) -> Result<Reply> {
+        let uri = request.uri().clone();
         let reply = async {
             let (response, sent, received) = self.open(request).await?;
             let (head, body) = response.into_parts();
             let body = body.collect().await.map_err(|error| from_http(error, true))?.to_bytes();
             Ok(Reply { status: head.status, headers: head.headers, body, sent, received })
         };
-        self.clock.timeout_at(answer_by, reply).await.unwrap_or_else(|| Err(no_answer()))
+        let reply = self.clock.timeout_at(answer_by, reply).await.unwrap_or_else(|| Err(no_answer()));
+        reply.map_err(|error| error.with_address(address_of(&uri)))
     }
 
     /// Sends a request, and passes each line of the reply to `is_last` as soon as the line arrives. Returns when

@@ -2,6 +2,7 @@
 
 use crate::connector::ProxyError;
 use dlock_core::{Effect, Error, ErrorKind};
+use http::Uri;
 use std::error::Error as StdError;
 use std::io;
 
@@ -28,7 +29,7 @@ pub(crate) fn from_http(error: impl StdError + Send + Sync + 'static, was_sent: 
     let message = if has_cause(&error, is_untrusted_certificate) {
         "the server's certificate is not trusted; check which authority signed it, and for which name"
     } else if has_cause(&error, is_refused) {
-        "nothing listens there; is the server up?"
+        "nothing listens at this address; check that the server is running"
     } else if was_sent {
         "the connection broke before the reply was complete"
     } else {
@@ -36,6 +37,12 @@ pub(crate) fn from_http(error: impl StdError + Send + Sync + 'static, was_sent: 
     };
     let effect = if was_sent { Effect::Unknown } else { Effect::NotApplied };
     Error::new(ErrorKind::Unavailable, message).with_source(error).with_effect(effect)
+}
+
+/// The host and the port to which a request goes, for [`Error::with_address`].
+pub fn address_of(uri: &Uri) -> String {
+    let default_port = if uri.scheme_str() == Some("http") { 80 } else { 443 };
+    format!("{}:{}", uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(default_port))
 }
 
 pub(crate) fn no_answer() -> Error {

@@ -12,7 +12,7 @@ mod token;
 
 pub use client::HttpClient;
 pub use credentials::{CredentialCache, Fetch, Fetched};
-pub use error::{causes, is_unknown_host};
+pub use error::{address_of, causes, is_unknown_host};
 pub use http;
 pub use hyper::body::Bytes;
 pub use pauses::Pauses;
