@@ -3,6 +3,7 @@
 
 mod client;
 mod config;
+mod connect;
 mod consul_lock;
 mod error;
 mod moving;
@@ -10,9 +11,10 @@ mod notes;
 mod queues;
 mod session;
 mod store;
-mod table;
 mod txn;
+mod urls;
 mod variables;
 
+pub use connect::driver;
 pub use session::ConsulSession;
-pub use store::{ConsulBackend, ConsulStore, driver};
+pub use store::{ConsulBackend, ConsulStore};

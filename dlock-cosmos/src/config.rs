@@ -1,6 +1,5 @@
 //! The settings in a `cosmos:` URL.
 
-use dlock_core::backend::{Parameter, PathKind, Property, StoreTable};
 use dlock_core::record::{Polling, Purger};
 use dlock_core::{Capabilities, Config, Error, ErrorKind, Result, StoreUrl};
 use std::time::Duration;
@@ -15,20 +14,6 @@ pub(crate) struct Settings {
     pub(crate) polling: Polling,
     pub(crate) op_timeout: Duration,
 }
-
-pub(crate) static TABLE: StoreTable = StoreTable::new("cosmos", &["cosmos"], PathKind::Folder)
-    .credential_provider(|| true)
-    .examples(&[("Cosmos DB", "cosmos://account/database/container")])
-    .properties(&[Property::BillsRequests, Property::PasswordIsKey])
-    .parameters(&[
-        Parameter::setting("endpoint", "The URL of another server, such as `http://127.0.0.1:8081`.")
-            .default("the account's")
-            .selects_locks(),
-        Parameter::CREATE,
-        Parameter::POLL.default("`500ms`"),
-        Parameter::CLOCK_MARGIN.default("`2s`, which is the minimum"),
-        Parameter::PURGE_AFTER,
-    ]);
 
 /// How waiters poll by default. Azure bills each poll as a read. The gateway's `Date` header may be a second old.
 pub(crate) const POLLING: Polling = Polling {

@@ -1,10 +1,11 @@
 //! The driver, and the other ways to connect.
 
-use crate::config::{COSMOS_CAPABILITIES, TABLE};
+use crate::config::COSMOS_CAPABILITIES;
 use crate::container::Container;
 use crate::credentials::Credentials;
 use crate::setup::{check_once, prepare};
 use crate::store::{CosmosBackend, CosmosStore};
+use crate::urls::TABLE;
 use async_trait::async_trait;
 use dlock_core::record::{Connect, Purger};
 use dlock_core::{Capabilities, Clock, Driver, ErrorKind, LockBackend, Result, StoreUrl};

@@ -12,6 +12,7 @@ mod purge;
 mod schema;
 mod setup;
 mod store;
+mod urls;
 
 pub use config::COSMOS_CAPABILITIES;
 pub use connect::{driver, driver_with};

@@ -1,6 +1,5 @@
 //! The settings in a `dynamodb:` URL.
 
-use dlock_core::backend::{Parameter, PathKind, Property, StoreTable};
 use dlock_core::record::{Polling, Purger};
 use dlock_core::{Capabilities, Config, Error, Result, StoreUrl};
 use std::time::Duration;
@@ -18,26 +17,6 @@ pub(crate) struct Settings {
     pub(crate) polling: Polling,
     pub(crate) op_timeout: Duration,
 }
-
-pub(crate) static TABLE: StoreTable = StoreTable::new("dynamodb", &["dynamodb"], PathKind::Existing)
-    .credential_provider(|| true)
-    .examples(&[("DynamoDB", "dynamodb://table")])
-    .scheme_aliases(&[("dynamo", "dynamodb")])
-    .properties(&[Property::BillsRequests, Property::PasswordIsKey])
-    .parameters(&[
-        Parameter::setting("region", "The region of the table.")
-            .default("`AWS_REGION` or `AWS_DEFAULT_REGION`")
-            .selects_locks(),
-        Parameter::setting("endpoint", "The URL of a compatible server, such as `http://127.0.0.1:8000`.")
-            .default("`AWS_ENDPOINT_URL`, the profile's, or the region's")
-            .selects_locks(),
-        Parameter::CREATE,
-        Parameter::setting("deletion_protection", "`true` protects a table that dlock creates against deletion.")
-            .default("`false`"),
-        Parameter::POLL.default("`500ms`"),
-        Parameter::CLOCK_MARGIN.default("`2s`, which is the minimum"),
-        Parameter::PURGE_AFTER,
-    ]);
 
 /// How waiters poll by default. AWS bills each poll as a read.
 pub(crate) const POLLING: Polling = Polling {

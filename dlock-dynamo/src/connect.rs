@@ -1,9 +1,10 @@
 //! The driver, and the other ways to connect.
 
 use crate::client::{client, copy_of, credentials_of};
-use crate::config::{DYNAMO_CAPABILITIES, Settings, TABLE};
+use crate::config::{DYNAMO_CAPABILITIES, Settings};
 use crate::store::{DynamoBackend, DynamoStore, StoreInner};
 use crate::table::prepare;
+use crate::urls::TABLE;
 use async_trait::async_trait;
 use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::config::{ProvideCredentials, SharedCredentialsProvider};

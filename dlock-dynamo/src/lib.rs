@@ -14,6 +14,7 @@ mod requester;
 mod schema;
 mod store;
 mod table;
+mod urls;
 
 pub use config::DYNAMO_CAPABILITIES;
 pub use connect::{driver, driver_with, driver_with_credentials};

@@ -1,8 +1,9 @@
 //! The driver, and the other ways to connect.
 
 use crate::call::Service;
-use crate::config::{FIRESTORE_CAPABILITIES, Settings, TABLE};
+use crate::config::{FIRESTORE_CAPABILITIES, Settings};
 use crate::store::{FirestoreBackend, FirestoreStore, StoreInner};
+use crate::urls::TABLE;
 use async_trait::async_trait;
 use dlock_core::record::{Connect, Purger};
 use dlock_core::{Capabilities, Clock, Driver, ErrorKind, LockBackend, Result, StoreUrl};

@@ -10,6 +10,7 @@ mod error;
 mod notes;
 mod purge;
 mod store;
+mod urls;
 
 pub use config::FIRESTORE_CAPABILITIES;
 pub use connect::{driver, driver_with};

@@ -2,24 +2,10 @@
 
 use crate::lease::is_name;
 use dlock_core::backend::input::TlsOptions;
-use dlock_core::backend::{Parameter, PathKind, StoreTable};
 use dlock_core::record::{Polling, Purger};
 use dlock_core::{Capabilities, Config, Error, Result, StoreUrl};
 use std::path::PathBuf;
 use std::time::Duration;
-
-pub(crate) static TABLE: StoreTable = StoreTable::new("kube", &["kube"], PathKind::Existing)
-    .credential_provider(|| true)
-    .examples(&[("Kubernetes", "kube://namespace")])
-    .scheme_aliases(&[("k8s", "kube"), ("kubernetes", "kube")])
-    .parameters(&[
-        Parameter::text("context", "The context in the kubeconfig.").default("the current one").selects_locks(),
-        Parameter::setting("endpoint", "The URL of an API server, such as `https://10.0.0.1:6443`.").selects_locks(),
-        Parameter::file("token_file", "With `endpoint`: a file with the client's token."),
-        Parameter::CA,
-        Parameter::CLOCK_MARGIN.default("`2s`, which is the minimum"),
-        Parameter::PURGE_AFTER,
-    ]);
 
 /// A waiter polls only if it can't watch its Lease.
 const POLLING: Polling = Polling {

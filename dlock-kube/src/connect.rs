@@ -2,9 +2,10 @@
 
 use crate::api::Api;
 use crate::cluster::Cluster;
-use crate::config::{KUBE_CAPABILITIES, Settings, TABLE};
+use crate::config::{KUBE_CAPABILITIES, Settings};
 use crate::error::is_from_server;
 use crate::store::{KubeBackend, KubeStore, StoreInner};
+use crate::urls::TABLE;
 use async_trait::async_trait;
 use dlock_core::backend::retry_connect;
 use dlock_core::record::{Connect, Purger};

@@ -17,6 +17,7 @@ mod program;
 mod purge;
 mod renewal;
 mod store;
+mod urls;
 mod yaml_size;
 
 pub use config::KUBE_CAPABILITIES;

@@ -3,6 +3,7 @@
 
 mod busy;
 mod config;
+mod connect;
 mod database;
 mod db_thread;
 mod doorbell;
@@ -20,6 +21,7 @@ mod parked;
 mod rows;
 mod schema;
 mod store;
-mod table;
+mod urls;
 
-pub use store::{LocalBackend, LocalStore, driver};
+pub use connect::driver;
+pub use store::{LocalBackend, LocalStore};

@@ -1,20 +1,20 @@
 //! [`LocalStore`]: stores lock records in a SQLite file.
 
 use crate::busy;
+use crate::connect::driver;
 use crate::doorbell::Hearing;
 use crate::error::JobResult;
 use crate::lock_file::{Access, LockFile};
 use crate::notes::Notes;
 use crate::rows::{read_row, try_write, write, write_queue};
-use crate::table::TABLE;
 use async_trait::async_trait;
 use dlock_core::backend::NoteStore;
 use dlock_core::record::{
     Change, ClockReading, Connect, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
 };
 use dlock_core::{
-    Capabilities, Clock, Driver, Error, ErrorKind, HolderId, InspectFields, LockBackend, LockKey, Moment, Result,
-    StoreUrl, TokenSurvives, Ttl, TtlRange, Wake, locked,
+    Capabilities, Clock, Error, ErrorKind, HolderId, InspectFields, LockKey, Moment, Result, StoreUrl, TokenSurvives,
+    Ttl, TtlRange, Wake, locked,
 };
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
@@ -25,13 +25,6 @@ use std::time::Duration;
 
 /// Locks for processes on a single machine, stored in a SQLite file.
 pub type LocalBackend = RecordBackend<LocalStore>;
-
-/// The driver for `local:` URLs.
-pub fn driver() -> Driver {
-    Driver::from_table(&TABLE, |url| {
-        Box::pin(async move { Ok(Arc::new(LocalBackend::connect(&url).await?) as Arc<dyn LockBackend>) })
-    })
-}
 
 /// The poll interval of waiters behind an older client, which wakes nobody.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

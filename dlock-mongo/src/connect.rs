@@ -8,7 +8,7 @@ use crate::notes::Notes;
 use crate::settings::{MONGO_CAPABILITIES, Settings};
 use crate::sharding::check_shard_key;
 use crate::store::{MongoBackend, MongoStore, StoreInner};
-use crate::table::{ALIASES, FLAGS, IGNORED, OVERRIDDEN, PASSED_ON, REFUSED, TABLE, UNVERIFIED};
+use crate::urls::{ALIASES, FLAGS, IGNORED, OVERRIDDEN, PASSED_ON, REFUSED, TABLE, UNVERIFIED};
 use crate::watcher::Watcher;
 use async_trait::async_trait;
 use dlock_core::backend::retry_connect;

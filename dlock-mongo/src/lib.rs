@@ -15,7 +15,7 @@ mod options;
 mod settings;
 mod sharding;
 mod store;
-mod table;
+mod urls;
 mod watcher;
 
 pub use connect::{driver, driver_with};

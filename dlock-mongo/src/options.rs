@@ -2,7 +2,7 @@
 
 use crate::error::explain;
 use crate::settings::path_of;
-use crate::table::{FLAGS, PASSED_ON, UNVERIFIED};
+use crate::urls::{FLAGS, PASSED_ON, UNVERIFIED};
 use dlock_core::backend::input::describe;
 use dlock_core::{Error, Host, Result, StoreUrl};
 use mongodb::options::ClientOptions;

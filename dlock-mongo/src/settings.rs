@@ -1,6 +1,6 @@
 //! [`Settings`]: dlock's own settings in a URL.
 
-use crate::table::OVERRIDDEN;
+use crate::urls::OVERRIDDEN;
 use dlock_core::record::{Polling, Purger};
 use dlock_core::{Capabilities, Config, Error, Result, StoreUrl, Wake};
 use std::time::Duration;

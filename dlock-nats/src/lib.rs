@@ -3,6 +3,7 @@
 
 mod bucket;
 mod config;
+mod connect;
 mod connection;
 mod diagnosis;
 mod error;
@@ -14,8 +15,9 @@ mod servers;
 mod store;
 mod stream_config;
 mod subjects;
-mod table;
 mod tls;
+mod urls;
 
 pub use config::NATS_CAPABILITIES;
-pub use store::{NatsBackend, NatsStore, Revision, driver};
+pub use connect::driver;
+pub use store::{NatsBackend, NatsStore, Revision};

@@ -1,13 +1,13 @@
 //! [`NatsStore`]: stores lock records in a bucket.
 
 use crate::bucket::prepare;
-use crate::config::{PORT, Settings};
+use crate::config::Settings;
+use crate::connect::driver;
 use crate::connection::Connection;
 use crate::error::{denied, has_too_many_clients};
 use crate::messages::{Messages, SCAN_REQUESTS};
 use crate::reply::{Purged, StoredMessage};
 use crate::servers::{leave_if_sick, open_healthy};
-use crate::table::{ALIASES, TABLE};
 use async_nats::{ConnectOptions, HeaderMap, Subscriber};
 use async_trait::async_trait;
 use dlock_core::backend::{NoteStore, in_groups, retry_connect};
@@ -15,9 +15,7 @@ use dlock_core::record::{
     Change, ClockReading, Connect, Purge, Purger, Record, RecordBackend, RecordStore, Snapshot, StoreTime, SwapOutcome,
     WaiterNotifier,
 };
-use dlock_core::{
-    Capabilities, Clock, Driver, Effect, Error, HolderId, LockBackend, LockKey, Moment, Result, StoreUrl, locked,
-};
+use dlock_core::{Capabilities, Clock, Effect, Error, HolderId, LockKey, Moment, Result, StoreUrl, locked};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::json;
@@ -29,40 +27,6 @@ use tokio::task::JoinSet;
 
 /// Locks in NATS JetStream.
 pub type NatsBackend = RecordBackend<NatsStore>;
-
-/// The driver for `nats:` and `tls:` URLs.
-///
-/// # Logins
-///
-/// | way to log in | in the URL | read again for each connection | tested against |
-/// |---|---|---|---|
-/// | user and password | `nats://app:secret@host`, or `user=` and `password_file=` | the file | NATS 2.15 |
-/// | token | `token=` or `token_file=` | the file | NATS 2.15 |
-/// | nkey | `nkey=FILE` | yes | NATS 2.15 |
-/// | JWT, as in Synadia Cloud | `creds=FILE` | yes | NATS 2.15 with an operator |
-/// | client certificate | `tls://host?cert=FILE&key=FILE` | yes | NATS 2.15 |
-///
-/// dlock reads no `NATS_` variables and no contexts of the `nats` command. Like that command, it uses no HTTP proxy.
-///
-/// A command that only looks, such as `dlock ls`, needs only the subjects `$JS.API.STREAM.INFO.…`,
-/// `$JS.API.STREAM.MSG.GET.…` and `_INBOX.>`.
-///
-/// # Leaf nodes and accounts
-///
-/// With `nats://leaf/locks?js_domain=hub`, the client publishes to `$JS.hub.API.$KV.locks.>` and
-/// `$JS.hub.API.STREAM.…`. It loses its locks while the leaf node is cut off.
-///
-/// If the account demands a size limit, create the bucket with `max_bytes=64MiB`.
-pub fn driver() -> Driver {
-    Driver::from_table(&TABLE, |url| {
-        Box::pin(async move { Ok(Arc::new(NatsBackend::connect(&url).await?) as Arc<dyn LockBackend>) })
-    })
-    .with_init(|url| Box::pin(async move { NatsStore::init(&url).await }))
-    .with_login()
-    .with_aliases(ALIASES)
-    .with_registry_only(&["js_domain"])
-    .with_tls("nats", "tls", PORT)
-}
 
 /// Stores lock records in a NATS key-value bucket. Clones share the connection.
 ///

@@ -1,12 +1,13 @@
 //! The driver, and the other ways to connect.
 
 use crate::bucket::{OpenedBucket, create};
-use crate::config::{OBJECT_CAPABILITIES, Provider, Settings, TABLE};
+use crate::config::{OBJECT_CAPABILITIES, Provider, Settings};
 use crate::connector::Connector;
 use crate::credentials::ObjectCredentials;
 use crate::probe::probe;
 use crate::requester::Requester;
 use crate::store::{ObjectBackend, ObjectRecordStore, StoreInner};
+use crate::urls::TABLE;
 use async_trait::async_trait;
 use dlock_core::record::{Connect, Purger};
 use dlock_core::{Capabilities, Clock, Driver, Error, ErrorKind, LockBackend, Result, StoreUrl};

@@ -14,6 +14,7 @@ mod probe;
 mod purge;
 mod requester;
 mod store;
+mod urls;
 
 #[cfg(feature = "azure")]
 mod azure;
