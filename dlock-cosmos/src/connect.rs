@@ -113,7 +113,7 @@ impl CosmosStore {
     async fn init_with(url: &StoreUrl, own: Option<Fetch>) -> Result<String> {
         let (store, is_new) = Self::open(url, own, true).await?;
         let done = if is_new { "created" } else { "found" };
-        Ok(format!("{done} the container {}", store.0.settings.container))
+        Ok(format!("{done} the container {}", store.inner.settings.container))
     }
 
     /// Returns the store, and whether the container is new.
@@ -129,8 +129,8 @@ impl CosmosStore {
         {
             return Err(error);
         }
-        let store = Self(Arc::new(container), Purger::default());
-        Ok((Self(store.0.clone(), Purger::for_url(store, url)?), is_new))
+        let store = Self { inner: Arc::new(container), purger: Purger::default() };
+        Ok((Self { inner: store.inner.clone(), purger: Purger::for_url(store, url)? }, is_new))
     }
 }
 

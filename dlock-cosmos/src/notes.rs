@@ -24,24 +24,24 @@ fn note_of(name: &LockKey, item: &Value) -> Result<Note> {
 impl NoteStore for CosmosStore {
     async fn read_note(&self, name: &LockKey) -> Result<Option<Note>> {
         let id = format!("{MARK}{}", id_of(name));
-        let answer_by = self.0.default_answer_by();
+        let answer_by = self.inner.default_answer_by();
         // With session consistency, a replica may lack another client's write. The primary refuses this write, and
         // sends the session token that the replica must then reach. A client that only looks does without.
-        if self.0.is_checked.load(Ordering::Relaxed) {
+        if self.inner.is_checked.load(Ordering::Relaxed) {
             let item = json!({ "id": id }).to_string();
-            let refused = self.0.write(&id, Some(NO_VERSION), &item, answer_by).await;
+            let refused = self.inner.write(&id, Some(NO_VERSION), &item, answer_by).await;
             refused.map_err(|error| error.with_effect(Effect::NotApplied))?;
         }
-        let (item, _) = self.0.read(&id, answer_by).await?;
+        let (item, _) = self.inner.read(&id, answer_by).await?;
         item.map(|item| note_of(name, &item)).transpose()
     }
 
     async fn swap_note(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<bool> {
-        let answer_by = self.0.default_answer_by();
-        check_once(&self.0, answer_by).await?;
+        let answer_by = self.inner.default_answer_by();
+        check_once(&self.inner, answer_by).await?;
         let id = format!("{MARK}{}", id_of(name));
         let item = json!({ "id": id, "note": text }).to_string();
-        Ok(self.0.write(&id, expected.map(|note| &*note.version), &item, answer_by).await?.is_some())
+        Ok(self.inner.write(&id, expected.map(|note| &*note.version), &item, answer_by).await?.is_some())
     }
 
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {

@@ -27,8 +27,8 @@ impl Purge for CosmosStore {
     }
 
     async fn delete(&self, key: &LockKey, version: &String) -> Result<bool> {
-        let answer_by = self.0.default_answer_by();
-        check_once(&self.0, answer_by).await?;
-        self.0.delete(&id_of(key), version, answer_by).await
+        let answer_by = self.inner.default_answer_by();
+        check_once(&self.inner, answer_by).await?;
+        self.inner.delete(&id_of(key), version, answer_by).await
     }
 }

@@ -35,7 +35,10 @@ pub type CosmosBackend = RecordBackend<CosmosStore>;
 ///   `Session`, an old record can only delay a waiter, or make `try_acquire` miss a release. A listing, and a client
 ///   that only looks, may also show an old note.
 #[derive(Clone, Debug)]
-pub struct CosmosStore(pub(crate) Arc<Container>, pub(crate) Purger);
+pub struct CosmosStore {
+    pub(crate) inner: Arc<Container>,
+    pub(crate) purger: Purger,
+}
 
 impl CosmosStore {
     /// The items whose ids are `mark` followed by a key that begins with `prefix`.
@@ -46,7 +49,7 @@ impl CosmosStore {
     ) -> BoxStream<'static, Result<(LockKey, Value, Option<ClockReading>)>> {
         // If the prefix is not a valid key, read all items and filter them on the client.
         let id_prefix = mark.to_owned() + &LockKey::new(prefix).map(|prefix| id_of(&prefix)).unwrap_or_default();
-        let container = self.0.clone();
+        let container = self.inner.clone();
         // The state is `Some(None)` before the first page, and `None` after the last page.
         let pages = stream::try_unfold(Some(None), move |page: Option<Option<String>>| {
             let container = container.clone();
@@ -77,11 +80,11 @@ impl RecordStore for CosmosStore {
     }
 
     fn capabilities(&self) -> Capabilities {
-        self.0.settings.polling.capabilities()
+        self.inner.settings.polling.capabilities()
     }
 
     fn clock(&self) -> Clock {
-        self.0.clock.clone()
+        self.inner.clock.clone()
     }
 
     fn charges_by_size(&self) -> bool {
@@ -89,18 +92,19 @@ impl RecordStore for CosmosStore {
     }
 
     fn clock_margin(&self) -> Duration {
-        self.0.settings.polling.clock_margin
+        self.inner.settings.polling.clock_margin
     }
 
     async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<String>> {
-        let (item, reading) = self.0.read(&id_of(key), answer_by.min(self.0.default_answer_by())).await?;
+        let (item, reading) = self.inner.read(&id_of(key), answer_by.min(self.inner.default_answer_by())).await?;
         item.map_or_else(|| Ok(Snapshot::new(None, reading)), |item| snapshot(&item, reading))
     }
 
     async fn swap(&self, change: &Change<String>) -> Result<SwapOutcome<String>> {
-        check_once(&self.0, change.answer_by).await?;
+        check_once(&self.inner, change.answer_by).await?;
         let item = item(&change.key, &change.next);
-        let written = self.0.write(&id_of(&change.key), change.expected.as_deref(), &item, change.answer_by).await?;
+        let written =
+            self.inner.write(&id_of(&change.key), change.expected.as_deref(), &item, change.answer_by).await?;
         // The reply does not contain the item, so dlock-core reads it.
         let Some(reply) = written else { return Ok(SwapOutcome::Conflict(None)) };
         let version = reply.header("etag").ok_or_else(|| unexpected_reply("the reply to a write has no ETag"))?;
@@ -114,7 +118,7 @@ impl RecordStore for CosmosStore {
         _since: Option<&String>,
         _at_most: Duration,
     ) -> Result<()> {
-        self.0.settings.polling.pause(&self.0.clock).await;
+        self.inner.settings.polling.pause(&self.inner.clock).await;
         Ok(())
     }
 
@@ -123,7 +127,7 @@ impl RecordStore for CosmosStore {
     }
 
     async fn close(&self) -> Result<()> {
-        self.1.stop();
+        self.purger.stop();
         Ok(())
     }
 

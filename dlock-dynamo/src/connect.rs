@@ -140,7 +140,7 @@ impl DynamoStore {
     async fn init_with(url: &StoreUrl, own: Option<Own>) -> Result<String> {
         let (store, is_new) = Self::open(url, own, true).await?;
         let done = if is_new { "created" } else { "found" };
-        Ok(format!("{done} the table {}", store.0.settings.table))
+        Ok(format!("{done} the table {}", store.inner.settings.table))
     }
 
     /// Returns the store, and whether the table is new.
@@ -154,8 +154,8 @@ impl DynamoStore {
             Some(Own::Client(own)) => copy_of(&own, &settings),
         };
         let is_new = prepare(&client, &requester, &settings).await?;
-        let store = Self(Arc::new(StoreInner { client, requester, settings }), Purger::default());
-        Ok((Self(store.0.clone(), Purger::for_url(store, url)?), is_new))
+        let store = Self { inner: Arc::new(StoreInner { client, requester, settings }), purger: Purger::default() };
+        Ok((Self { inner: store.inner.clone(), purger: Purger::for_url(store, url)? }, is_new))
     }
 }
 

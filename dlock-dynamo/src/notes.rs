@@ -30,7 +30,7 @@ impl NoteStore for DynamoStore {
         let mut item = to_item(&LockKey::new(format!("{name}{NOTE_MARK}"))?, random_id(), &Record::default());
         item.insert(NOTE.to_owned(), AttributeValue::S(text.to_owned()));
         let expected = expected.map(|note| AttributeValue::S(note.version.clone()));
-        self.put(|| item.clone(), expected, self.default_answer_by()).await?.into_met(&self.0.settings.table)
+        self.put(|| item.clone(), expected, self.default_answer_by()).await?.into_met(&self.inner.settings.table)
     }
 
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {

@@ -33,23 +33,23 @@ impl Purge for DynamoStore {
                 }
                 // An earlier release wrote the item, so its time starts now. The version stays, because the record
                 // does.
-                let with_date = || dated(item.clone(), this.0.requester.latest_time());
+                let with_date = || dated(item.clone(), this.inner.requester.latest_time());
                 let reply = this.put(with_date, snapshot.version.map(version_value), this.default_answer_by()).await?;
-                reply.into_met(&this.0.settings.table).map(|_| None)
+                reply.into_met(&this.inner.settings.table).map(|_| None)
             }
         });
         unused.boxed()
     }
 
     async fn delete(&self, key: &LockKey, version: &u64) -> Result<bool> {
-        let table = &self.0.settings.table;
+        let table = &self.inner.settings.table;
         let delete =
-            self.0.client.delete_item().table_name(table).key(KEY, AttributeValue::S(lock_id(key)?.to_owned()));
+            self.inner.client.delete_item().table_name(table).key(KEY, AttributeValue::S(lock_id(key)?.to_owned()));
         let delete = delete
             .condition_expression("#v = :v")
             .expression_attribute_names("#v", VERSION)
             .expression_attribute_values(":v", version_value(*version));
         let send = |timing| delete.clone().customize().interceptor(timing).send();
-        self.0.requester.send(self.default_answer_by(), send).await?.into_met(table)
+        self.inner.requester.send(self.default_answer_by(), send).await?.into_met(table)
     }
 }

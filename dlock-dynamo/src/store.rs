@@ -35,7 +35,10 @@ pub type DynamoBackend = RecordBackend<DynamoStore>;
 /// For `purge_after`, the attribute `written` has the time of the last write, plus two minutes. An item without it
 /// counts as written when a purge first sees it.
 #[derive(Clone, Debug)]
-pub struct DynamoStore(pub(crate) Arc<StoreInner>, pub(crate) Purger);
+pub struct DynamoStore {
+    pub(crate) inner: Arc<StoreInner>,
+    pub(crate) purger: Purger,
+}
 
 #[derive(Debug)]
 pub(crate) struct StoreInner {
@@ -46,11 +49,11 @@ pub(crate) struct StoreInner {
 
 impl DynamoStore {
     pub(crate) fn default_answer_by(&self) -> Moment {
-        self.0.requester.clock.now() + self.0.settings.op_timeout
+        self.inner.requester.clock.now() + self.inner.settings.op_timeout
     }
 
     pub(crate) async fn get(&self, id: &str, answer_by: Moment) -> Result<(Option<Item>, Option<ClockReading>)> {
-        let this = &*self.0;
+        let this = &*self.inner;
         let get = this.client.get_item().table_name(&this.settings.table).key(KEY, AttributeValue::S(id.to_owned()));
         let send = |timing| get.clone().consistent_read(true).customize().interceptor(timing).send();
         let reply = this.requester.repeat(answer_by, &this.settings.table, send).await?;
@@ -65,7 +68,7 @@ impl DynamoStore {
         expected: Option<AttributeValue>,
         answer_by: Moment,
     ) -> Result<Reply<PutItemOutput, PutItemError>> {
-        let put = self.0.client.put_item().table_name(&self.0.settings.table);
+        let put = self.inner.client.put_item().table_name(&self.inner.settings.table);
         let put = put.return_values_on_condition_check_failure(ReturnValuesOnConditionCheckFailure::AllOld);
         let put = match expected {
             None => put.condition_expression("attribute_not_exists(#k)").expression_attribute_names("#k", KEY),
@@ -75,7 +78,7 @@ impl DynamoStore {
                 .expression_attribute_values(":v", expected),
         };
         let send = |timing| put.clone().set_item(Some(item())).customize().interceptor(timing).send();
-        self.0.requester.send(answer_by, send).await
+        self.inner.requester.send(answer_by, send).await
     }
 
     /// The items whose keys begin with `prefix`.
@@ -96,7 +99,7 @@ impl DynamoStore {
 
     /// Returns one page of items whose keys begin with `prefix`. Also returns the cursor for the next page.
     async fn page(&self, prefix: &str, start: Option<Item>) -> Result<(Vec<Item>, Option<ClockReading>, Option<Item>)> {
-        let this = &*self.0;
+        let this = &*self.inner;
         let mut scan =
             this.client.scan().table_name(&this.settings.table).consistent_read(true).set_exclusive_start_key(start);
         if !prefix.is_empty() {
@@ -124,11 +127,11 @@ impl RecordStore for DynamoStore {
     }
 
     fn capabilities(&self) -> Capabilities {
-        self.0.settings.polling.capabilities()
+        self.inner.settings.polling.capabilities()
     }
 
     fn clock(&self) -> Clock {
-        self.0.requester.clock.clone()
+        self.inner.requester.clock.clone()
     }
 
     fn charges_by_size(&self) -> bool {
@@ -136,7 +139,7 @@ impl RecordStore for DynamoStore {
     }
 
     fn clock_margin(&self) -> Duration {
-        self.0.settings.polling.clock_margin
+        self.inner.settings.polling.clock_margin
     }
 
     async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<u64>> {
@@ -145,7 +148,7 @@ impl RecordStore for DynamoStore {
     }
 
     async fn swap(&self, change: &Change<u64>) -> Result<SwapOutcome<u64>> {
-        let this = &*self.0;
+        let this = &*self.inner;
         lock_id(&change.key)?;
         let version = random_id();
         let item = || dated(to_item(&change.key, version, &change.next), this.requester.latest_time());
@@ -174,7 +177,7 @@ impl RecordStore for DynamoStore {
     }
 
     async fn wait_for_change(&self, _: &LockKey, _: &HolderId, _since: Option<&u64>, _at_most: Duration) -> Result<()> {
-        self.0.settings.polling.pause(&self.0.requester.clock).await;
+        self.inner.settings.polling.pause(&self.inner.requester.clock).await;
         Ok(())
     }
 
@@ -183,7 +186,7 @@ impl RecordStore for DynamoStore {
     }
 
     async fn close(&self) -> Result<()> {
-        self.1.stop();
+        self.purger.stop();
         Ok(())
     }
 

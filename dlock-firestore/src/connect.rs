@@ -101,21 +101,23 @@ impl FirestoreStore {
         let tokens = own.map(|fetch| CredentialCache::new(Clock::system(), move |_| fetch().ok_into()));
         let settings = Settings::new(url)?;
         let service = Service::new(&settings, tokens)?;
-        let store =
-            Self(Arc::new(StoreInner { service, settings, is_checked: AtomicBool::new(false) }), Purger::default());
-        store.0.service.tokens.get(store.default_answer_by()).await?;
+        let store = Self {
+            inner: Arc::new(StoreInner { service, settings, is_checked: AtomicBool::new(false) }),
+            purger: Purger::default(),
+        };
+        store.inner.service.tokens.get(store.default_answer_by()).await?;
         let answer_by = store.default_answer_by();
         // This read fails if the database is missing. Writes return the same error for a missing database and a missing
         // document.
         let name = store.probe_name();
-        store.0.service.pauses.repeat(answer_by, || store.get(&name, answer_by)).await?;
+        store.inner.service.pauses.repeat(answer_by, || store.get(&name, answer_by)).await?;
         if url.is_read_only() {
             return Ok(store);
         }
         match store.check_once(answer_by).await {
             // A client that may only read can list locks. Each of its writes tries the check again.
             Err(error) if error.kind() != ErrorKind::Unauthorized => Err(error),
-            _ => Ok(Self(store.0.clone(), Purger::for_url(store, url)?)),
+            _ => Ok(Self { inner: store.inner.clone(), purger: Purger::for_url(store, url)? }),
         }
     }
 
@@ -133,7 +135,7 @@ impl FirestoreStore {
     async fn init_with(url: &StoreUrl, own: Option<Fetch>) -> Result<String> {
         let store = Self::open(url, own).await?;
         store.check_once(store.default_answer_by()).await?;
-        let Settings { collection, project, .. } = &store.0.settings;
+        let Settings { collection, project, .. } = &store.inner.settings;
         Ok(format!("found the collection {collection} of the project {project}"))
     }
 }

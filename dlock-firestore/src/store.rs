@@ -36,7 +36,10 @@ pub type FirestoreBackend = RecordBackend<FirestoreStore>;
 /// `cargo test -p dlock-firestore --test service` tests the server in `DLOCK_TEST_FIRESTORE_URL`. The real service also
 /// needs `DLOCK_TEST_FIRESTORE_TOKEN`.
 #[derive(Clone, Debug)]
-pub struct FirestoreStore(pub(crate) Arc<StoreInner>, pub(crate) Purger);
+pub struct FirestoreStore {
+    pub(crate) inner: Arc<StoreInner>,
+    pub(crate) purger: Purger,
+}
 
 #[derive(Debug)]
 pub(crate) struct StoreInner {
@@ -58,10 +61,10 @@ impl FirestoreStore {
     }
 
     pub(crate) async fn check_once(&self, answer_by: Moment) -> Result<()> {
-        if !self.0.is_checked.load(Ordering::Relaxed) {
-            let checked = self.0.service.pauses.repeat(answer_by, || self.check_conditions(answer_by)).await;
+        if !self.inner.is_checked.load(Ordering::Relaxed) {
+            let checked = self.inner.service.pauses.repeat(answer_by, || self.check_conditions(answer_by)).await;
             checked.map_err(|error| error.with_effect(Effect::NotApplied))?;
-            self.0.is_checked.store(true, Ordering::Relaxed);
+            self.inner.is_checked.store(true, Ordering::Relaxed);
         }
         Ok(())
     }
@@ -86,7 +89,7 @@ impl FirestoreStore {
 
     /// Returns `false` if the service refused the write because its condition was not met.
     pub(crate) async fn try_commit(&self, body: &Value, answer_by: Moment) -> Result<bool> {
-        match self.0.service.call::<CommitTime>("commit", body, answer_by).await? {
+        match self.inner.service.call::<CommitTime>("commit", body, answer_by).await? {
             Ok(_) => Ok(true),
             Err(refusal) if refusal.is_conflict() => Ok(false),
             Err(refusal) => Err(refusal.into_error()),
@@ -94,16 +97,16 @@ impl FirestoreStore {
     }
 
     pub(crate) fn default_answer_by(&self) -> Moment {
-        self.0.service.clock.now() + self.0.settings.op_timeout
+        self.inner.service.clock.now() + self.inner.settings.op_timeout
     }
 
     pub(crate) fn name(&self, id: &str) -> String {
-        format!("{}/{}/{id}", self.0.settings.root(), self.0.settings.collection)
+        format!("{}/{}/{id}", self.inner.settings.root(), self.inner.settings.collection)
     }
 
     pub(crate) async fn get(&self, name: &str, answer_by: Moment) -> Result<(Option<Document>, Option<ClockReading>)> {
         let body = json!({ "documents": [name] });
-        let answer = self.0.service.call::<[BatchGetResult; 1]>("batchGet", &body, answer_by).await?;
+        let answer = self.inner.service.call::<[BatchGetResult; 1]>("batchGet", &body, answer_by).await?;
         let answer = answer.map_err(Refusal::into_error)?;
         let reading = answer.read_clock(&answer.value[0].read_time, READ_AGE);
         let [got] = answer.value;
@@ -146,7 +149,7 @@ impl FirestoreStore {
     /// is `false`.
     async fn page(&self, (id, is_included): (&str, bool)) -> Result<Answer<Vec<Listed>>> {
         let mut query = json!({
-            "from": [{ "collectionId": self.0.settings.collection }],
+            "from": [{ "collectionId": self.inner.settings.collection }],
             // The Enterprise edition sorts only on request.
             "orderBy": [{ "field": { "fieldPath": "__name__" }, "direction": "ASCENDING" }],
             "limit": PAGE,
@@ -159,7 +162,7 @@ impl FirestoreStore {
             } });
         }
         let body = json!({ "structuredQuery": query });
-        self.0.service.call("runQuery", &body, self.default_answer_by()).await?.map_err(Refusal::into_error)
+        self.inner.service.call("runQuery", &body, self.default_answer_by()).await?.map_err(Refusal::into_error)
     }
 }
 
@@ -173,20 +176,20 @@ impl RecordStore for FirestoreStore {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let Settings { polling, .. } = &self.0.settings;
-        if self.0.settings.has_slow_writes { polling.slow_capabilities() } else { polling.capabilities() }
+        let Settings { polling, .. } = &self.inner.settings;
+        if self.inner.settings.has_slow_writes { polling.slow_capabilities() } else { polling.capabilities() }
     }
 
     fn max_queue(&self) -> usize {
-        if self.0.settings.has_slow_writes { Polling::SLOW_MAX_QUEUE } else { MAX_QUEUE }
+        if self.inner.settings.has_slow_writes { Polling::SLOW_MAX_QUEUE } else { MAX_QUEUE }
     }
 
     fn clock(&self) -> Clock {
-        self.0.service.clock.clone()
+        self.inner.service.clock.clone()
     }
 
     fn clock_margin(&self) -> Duration {
-        self.0.settings.polling.clock_margin
+        self.inner.settings.polling.clock_margin
     }
 
     /// The API does not limit the age of `readTime`.
@@ -204,9 +207,9 @@ impl RecordStore for FirestoreStore {
         self.check_once(change.answer_by).await?;
         let name = self.name(&id_of(&change.key));
         let id = dlock_core::backend::random_id();
-        let sent = self.0.service.clock.now();
+        let sent = self.inner.service.clock.now();
         let body = commit(&name, change.expected.as_deref(), id, RECORD, &change.next.encode());
-        let refusal = match self.0.service.call_once::<Committed>("commit", &body, change.answer_by).await? {
+        let refusal = match self.inner.service.call_once::<Committed>("commit", &body, change.answer_by).await? {
             Ok(answer) => {
                 let reading = answer.read_clock(&answer.value.commit_time, Duration::ZERO);
                 let [result] = answer.value.write_results;
@@ -226,7 +229,8 @@ impl RecordStore for FirestoreStore {
         Ok(match found {
             // A duplicate of this request has already written the document.
             Some(document) if document.has_write_id(id) => {
-                let reading = clock_reading(&document.update_time, Duration::ZERO, sent, self.0.service.clock.now());
+                let reading =
+                    clock_reading(&document.update_time, Duration::ZERO, sent, self.inner.service.clock.now());
                 SwapOutcome::Written { version: Some(document.update_time), reading }
             }
             Some(document) => SwapOutcome::Conflict(Some(document.to_snapshot(reading)?)),
@@ -241,7 +245,7 @@ impl RecordStore for FirestoreStore {
         _since: Option<&String>,
         _at_most: Duration,
     ) -> Result<()> {
-        self.0.settings.polling.pause(&self.0.service.clock).await;
+        self.inner.settings.polling.pause(&self.inner.service.clock).await;
         Ok(())
     }
 
@@ -250,7 +254,7 @@ impl RecordStore for FirestoreStore {
     }
 
     async fn close(&self) -> Result<()> {
-        self.1.stop();
+        self.purger.stop();
         Ok(())
     }
 

@@ -71,8 +71,8 @@ impl KubeStore {
         let answer_by = clock.now() + time_left;
         let api = Api::new(cluster, settings.namespace.clone());
         retry_connect(&clock, answer_by, is_from_server, || api.check(answer_by)).await?;
-        let store = Self(Arc::new(StoreInner { api, settings }), Purger::default());
-        Ok(Self(store.0.clone(), Purger::for_url(store, url)?))
+        let store = Self { inner: Arc::new(StoreInner { api, settings }), purger: Purger::default() };
+        Ok(Self { inner: store.inner.clone(), purger: Purger::for_url(store, url)? })
     }
 }
 

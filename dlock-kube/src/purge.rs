@@ -38,10 +38,11 @@ impl Purge for KubeStore {
     async fn delete(&self, key: &LockKey, version: &LeaseObject) -> Result<bool> {
         let conditions = json!({ "uid": version.0["metadata"]["uid"], "resourceVersion": version.revision() });
         let options = json!({ "preconditions": conditions });
-        let reply = self.0.api.lease(Method::DELETE, &name_of(key), Some(&options), self.default_answer_by()).await?;
+        let reply =
+            self.inner.api.lease(Method::DELETE, &name_of(key), Some(&options), self.default_answer_by()).await?;
         if reply.status == StatusCode::CONFLICT || is_not_found(&reply) {
             return Ok(false);
         }
-        self.0.api.read::<Value>("", &reply).map(|_| true)
+        self.inner.api.read::<Value>("", &reply).map(|_| true)
     }
 }

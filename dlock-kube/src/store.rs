@@ -44,7 +44,10 @@ pub type KubeBackend = RecordBackend<KubeStore>;
 ///   Until that client's next renewal, another such program can take the Lease. If that program has released it again
 ///   by then, the dlock client never learns of the loss.
 #[derive(Clone, Debug)]
-pub struct KubeStore(pub(crate) Arc<StoreInner>, pub(crate) Purger);
+pub struct KubeStore {
+    pub(crate) inner: Arc<StoreInner>,
+    pub(crate) purger: Purger,
+}
 
 #[derive(Debug)]
 pub(crate) struct StoreInner {
@@ -74,21 +77,24 @@ fn read_clock(reply: &Reply) -> Option<ClockReading> {
 
 impl KubeStore {
     pub(crate) fn default_answer_by(&self) -> Moment {
-        self.0.api.clock.now() + self.0.settings.op_timeout
+        self.inner.api.clock.now() + self.inner.settings.op_timeout
     }
 
     /// Replaces the Lease if it has a `resourceVersion`, and creates it otherwise. Returns `None` after a conflict.
     pub(crate) async fn put(&self, lease: &Value, answer_by: Moment) -> Result<Option<Found>> {
         let name = lease["metadata"]["name"].as_str().unwrap_or_default();
         let is_update = lease["metadata"]["resourceVersion"].as_str().is_some_and(|version| !version.is_empty());
-        let reply =
-            self.0.api.lease(if is_update { Method::PUT } else { Method::POST }, name, Some(lease), answer_by).await?;
+        let reply = self
+            .inner
+            .api
+            .lease(if is_update { Method::PUT } else { Method::POST }, name, Some(lease), answer_by)
+            .await?;
         // On an update, "not found" means that the Lease was deleted. On a create, it means that the namespace does not
         // exist.
         if reply.status == StatusCode::CONFLICT || (is_not_found(&reply) && is_update) {
             return Ok(None);
         }
-        Ok(Some((self.0.api.read(name, &reply)?, read_clock(&reply))))
+        Ok(Some((self.inner.api.read(name, &reply)?, read_clock(&reply))))
     }
 
     /// The Leases that match the label `selector`.
@@ -98,9 +104,9 @@ impl KubeStore {
             let this = this.clone();
             async move {
                 let Some(page) = page else { return Ok::<_, Error>(None) };
-                let reply = this.0.api.list(selector, &page, this.default_answer_by()).await?;
+                let reply = this.inner.api.list(selector, &page, this.default_answer_by()).await?;
                 let reading = read_clock(&reply);
-                let LeaseList { items, metadata } = this.0.api.read("", &reply)?;
+                let LeaseList { items, metadata } = this.inner.api.read("", &reply)?;
                 let next = metadata["continue"].as_str().filter(|next| !next.is_empty()).map(str::to_owned);
                 Ok(Some((stream::iter(items).map(move |lease| Ok((lease, reading))), next)))
             }
@@ -114,8 +120,8 @@ impl KubeStore {
         name: &str,
         answer_by: Moment,
     ) -> Result<(Option<LeaseObject>, Option<ClockReading>)> {
-        let reply = self.0.api.lease(Method::GET, name, None, answer_by).await?;
-        let lease = if is_not_found(&reply) { None } else { Some(self.0.api.read(name, &reply)?) };
+        let reply = self.inner.api.lease(Method::GET, name, None, answer_by).await?;
+        let lease = if is_not_found(&reply) { None } else { Some(self.inner.api.read(name, &reply)?) };
         Ok((lease, read_clock(&reply)))
     }
 }
@@ -129,15 +135,15 @@ impl RecordStore for KubeStore {
     }
 
     fn capabilities(&self) -> Capabilities {
-        self.0.settings.polling.capabilities()
+        self.inner.settings.polling.capabilities()
     }
 
     fn clock(&self) -> Clock {
-        self.0.api.clock.clone()
+        self.inner.api.clock.clone()
     }
 
     fn clock_margin(&self) -> Duration {
-        self.0.settings.polling.clock_margin
+        self.inner.settings.polling.clock_margin
     }
 
     async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<LeaseObject>> {
@@ -161,7 +167,7 @@ impl RecordStore for KubeStore {
         since: Option<&LeaseObject>,
         at_most: Duration,
     ) -> Result<()> {
-        let StoreInner { api, settings } = &*self.0;
+        let StoreInner { api, settings } = &*self.inner;
         let name = name_of(key);
         let selector = selector(waiter);
         let limit = CONFIRM_WATCH.min(settings.op_timeout);
@@ -180,7 +186,7 @@ impl RecordStore for KubeStore {
 
     async fn diagnose(&self) -> Result<Diagnosis> {
         let mut diagnosis = Diagnosis::default();
-        if self.0.api.cluster.is_unverified {
+        if self.inner.api.cluster.is_unverified {
             let message = "anybody on the network can pose as the API server; replace insecure-skip-tls-verify in the \
                            kubeconfig by certificate-authority";
             diagnosis.warn("certificate", message);
@@ -193,7 +199,7 @@ impl RecordStore for KubeStore {
     }
 
     async fn close(&self) -> Result<()> {
-        self.1.stop();
+        self.purger.stop();
         Ok(())
     }
 

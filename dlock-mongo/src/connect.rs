@@ -53,7 +53,7 @@ fn driver_for(given: Option<Client>) -> Driver {
         let given = for_init.clone().filter(|_| url.hosts().is_empty());
         Box::pin(async move {
             let store = MongoStore::open(&url, given).await?;
-            let done = crate::index::add(&store.0.locks).await;
+            let done = crate::index::add(&store.inner.locks).await;
             store.close().await.and(done)
         })
     })
@@ -111,8 +111,8 @@ impl MongoStore {
         let notifier = WaiterNotifier::default();
         let watcher = (topology == Topology::ReplicaSet).then(|| Watcher::start(locks.clone(), notifier.clone()));
         let inner = Arc::new(StoreInner { settings, locks, notes: Notes::new(notes), notifier, watcher });
-        let purger = Purger::for_url(Self(inner.clone(), Purger::default()), url)?;
-        Ok(Self(inner, purger))
+        let purger = Purger::for_url(Self { inner: inner.clone(), purger: Purger::default() }, url)?;
+        Ok(Self { inner, purger })
     }
 }
 

@@ -33,7 +33,10 @@ pub type MongoBackend = RecordBackend<MongoStore>;
 
 /// Stores lock records in a MongoDB collection. Clones share their connections.
 #[derive(Clone, Debug)]
-pub struct MongoStore(pub(crate) Arc<StoreInner>, pub(crate) Purger);
+pub struct MongoStore {
+    pub(crate) inner: Arc<StoreInner>,
+    pub(crate) purger: Purger,
+}
 
 #[derive(Debug)]
 pub(crate) struct StoreInner {
@@ -52,7 +55,7 @@ fn snapshot(found: Option<Stored>, reading: ClockReading) -> Result<Snapshot<Str
 
 impl MongoStore {
     fn records(&self, prefix: &str, filter: Document) -> BoxStream<'static, Result<(LockKey, Snapshot<String>)>> {
-        let records = self.0.locks.scan(prefix, filter).map(|scanned| {
+        let records = self.inner.locks.scan(prefix, filter).map(|scanned| {
             let Scanned { key, stored, reading } = scanned?;
             let decoded = stored.and_then(|stored| snapshot(Some(stored), reading));
             decoded.map_err(|error| error.during("list", Some(&key))).map(|snapshot| (key, snapshot))
@@ -63,7 +66,7 @@ impl MongoStore {
     /// The fields that a document has besides its record.
     fn fields_of(&self, change: &Change<String>) -> Document {
         let mut fields = doc! { "idle": change.next.is_idle() };
-        if let Some(granted) = granted(change, self.0.watcher.as_ref().map(Watcher::origin)) {
+        if let Some(granted) = granted(change, self.inner.watcher.as_ref().map(Watcher::origin)) {
             fields.insert("granted", granted);
         }
         fields
@@ -71,7 +74,7 @@ impl MongoStore {
 
     async fn swap_together(&self, changes: &[&Change<String>]) -> Result<Vec<SwapOutcome<String>>> {
         let Some(answer_by) = changes.iter().map(|change| change.answer_by).max() else { return Ok(Vec::new()) };
-        let versions = batch::swap(&self.0.locks, changes, |change| self.fields_of(change), answer_by).await?;
+        let versions = batch::swap(&self.inner.locks, changes, |change| self.fields_of(change), answer_by).await?;
         let outcome = |(change, version)| async move {
             match version {
                 Some(version) => SwapOutcome::Written { version: Some(version), reading: None },
@@ -87,7 +90,7 @@ impl MongoStore {
     }
 
     fn is_notified(&self) -> bool {
-        self.0.watcher.as_ref().is_some_and(Watcher::is_open)
+        self.inner.watcher.as_ref().is_some_and(Watcher::is_open)
     }
 }
 
@@ -101,16 +104,16 @@ impl RecordStore for MongoStore {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let polling = capabilities(&self.0.settings.polling);
-        if self.0.watcher.is_some() { Capabilities { wake: Wake::Event, ..polling } } else { polling }
+        let polling = capabilities(&self.inner.settings.polling);
+        if self.inner.watcher.is_some() { Capabilities { wake: Wake::Event, ..polling } } else { polling }
     }
 
     fn clock(&self) -> Clock {
-        self.0.locks.deployment.clock.clone()
+        self.inner.locks.deployment.clock.clone()
     }
 
     fn clock_margin(&self) -> Duration {
-        self.0.settings.polling.clock_margin
+        self.inner.settings.polling.clock_margin
     }
 
     fn max_queue(&self) -> usize {
@@ -118,22 +121,23 @@ impl RecordStore for MongoStore {
     }
 
     fn notifier(&self) -> WaiterNotifier {
-        self.0.notifier.clone()
+        self.inner.notifier.clone()
     }
 
     fn origin(&self) -> Option<String> {
-        self.0.watcher.as_ref().map(|watcher| watcher.origin().to_owned())
+        self.inner.watcher.as_ref().map(|watcher| watcher.origin().to_owned())
     }
 
     async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<String>> {
-        let (found, reading) = self.0.locks.get(key, answer_by.min(self.0.locks.deployment.answer_by())).await?;
+        let (found, reading) =
+            self.inner.locks.get(key, answer_by.min(self.inner.locks.deployment.answer_by())).await?;
         snapshot(found, reading)
     }
 
     async fn swap(&self, change: &Change<String>) -> Result<SwapOutcome<String>> {
         let more = self.fields_of(change);
         let Change { key, expected, next, answer_by, .. } = change;
-        Ok(match self.0.locks.swap(key, expected.as_deref(), &next.encode(), more, *answer_by).await? {
+        Ok(match self.inner.locks.swap(key, expected.as_deref(), &next.encode(), more, *answer_by).await? {
             Swapped::Written(version, reading) => {
                 SwapOutcome::Written { version: Some(version), reading: Some(reading) }
             }
@@ -172,19 +176,19 @@ impl RecordStore for MongoStore {
         if self.is_notified() {
             clock.sleep(at_most).await;
         } else {
-            clock.timeout_at(clock.now() + at_most, self.0.settings.polling.pause(&clock)).await;
+            clock.timeout_at(clock.now() + at_most, self.inner.settings.polling.pause(&clock)).await;
         }
         Ok(())
     }
 
     /// Only a waiter in the queue can be woken.
     fn expect_turn(&self, _: &LockKey, _: &HolderId, _: &Record) -> Option<Duration> {
-        self.0.watcher.iter().for_each(Watcher::demand);
+        self.inner.watcher.iter().for_each(Watcher::demand);
         None
     }
 
     fn poll_interval(&self) -> Option<Duration> {
-        (!self.is_notified()).then_some(self.0.settings.polling.interval)
+        (!self.is_notified()).then_some(self.inner.settings.polling.interval)
     }
 
     fn scan(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<String>)>> {
@@ -196,19 +200,19 @@ impl RecordStore for MongoStore {
     }
 
     fn notes(&self) -> Option<&dyn NoteStore> {
-        Some(&self.0.notes)
+        Some(&self.inner.notes)
     }
 
     async fn diagnose(&self) -> Result<Diagnosis> {
-        crate::diagnosis::diagnose(&self.0).await
+        crate::diagnosis::diagnose(&self.inner).await
     }
 
     async fn close(&self) -> Result<()> {
-        self.1.stop();
-        let deployment = &self.0.locks.deployment;
+        self.purger.stop();
+        let deployment = &self.inner.locks.deployment;
         // A server that does not reply ends the stream and the sessions itself later.
         let answer_by = deployment.clock.now() + deployment.op_timeout / 10;
-        if let Some(watcher) = &self.0.watcher {
+        if let Some(watcher) = &self.inner.watcher {
             deployment.clock.timeout_at(answer_by, watcher.stop()).await;
         }
         deployment.close(answer_by).await;
@@ -228,11 +232,11 @@ impl Purge for MongoStore {
         let written = doc! { "$convert": { "input": "$at", "to": "date", "onError": "$$NOW" } };
         let is_old = doc! { "$gt": [{ "$subtract": ["$$NOW", written] }, millis] };
         let decoded = |Scanned { key, stored, reading }| Some((key, snapshot(Some(stored.ok()?), reading).ok()?));
-        self.0.locks.scan_where(prefix, is_old).try_filter_map(move |it| ready(Ok(decoded(it)))).boxed()
+        self.inner.locks.scan_where(prefix, is_old).try_filter_map(move |it| ready(Ok(decoded(it)))).boxed()
     }
 
     async fn delete(&self, key: &LockKey, version: &String) -> Result<bool> {
-        Ok(self.0.locks.delete(&[(key.clone(), version.clone())]).await? > 0)
+        Ok(self.inner.locks.delete(&[(key.clone(), version.clone())]).await? > 0)
     }
 
     async fn delete_all(&self, records: BoxStream<'_, Result<(LockKey, String)>>) -> Result<u64> {
@@ -240,7 +244,7 @@ impl Purge for MongoStore {
         let mut deleted = 0;
         while let Some(batch) = batches.next().await {
             let batch = batch.into_iter().collect::<Result<Vec<_>>>()?;
-            deleted += self.0.locks.delete(&batch).await?;
+            deleted += self.inner.locks.delete(&batch).await?;
         }
         Ok(deleted)
     }

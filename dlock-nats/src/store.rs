@@ -54,7 +54,10 @@ pub type NatsBackend = RecordBackend<NatsStore>;
 /// | `mirror`, `sources`, `subject_transform`, `subjects` without `$KV.BUCKET.>` | A read may not show the last write. |
 /// | `sealed`, `no_ack`, `allow_msg_counter`, `discard_new_per_subject` | Renewals fail. |
 #[derive(Clone, Debug)]
-pub struct NatsStore(Arc<StoreInner>, Purger);
+pub struct NatsStore {
+    inner: Arc<StoreInner>,
+    purger: Purger,
+}
 
 #[derive(Debug)]
 struct StoreInner {
@@ -127,7 +130,7 @@ impl NatsStore {
     pub async fn init(url: &StoreUrl) -> Result<String> {
         let (store, is_new) = Self::open(url, true).await?;
         let done = if is_new { "created" } else { "found" };
-        let StoreInner { connection, settings, .. } = &*store.0;
+        let StoreInner { connection, settings, .. } = &*store.inner;
         let domain = settings.subjects.domain.clone().or_else(|| connection.domain());
         let place = domain.map(|domain| format!(" in the JetStream domain {domain:?}")).unwrap_or_default();
         Ok(format!("{done} the bucket {}{place}", settings.subjects.bucket))
@@ -159,8 +162,8 @@ impl NatsStore {
         let shared = Arc::new(shared);
         let doubts = shared.connection.doubts.clone();
         locked(&shared.tasks).spawn(leave_sick_servers(Arc::downgrade(&shared), doubts, options));
-        let purger = Purger::for_url(Self(shared.clone(), Purger::default()), url)?;
-        Ok((Self(shared, purger), is_new))
+        let purger = Purger::for_url(Self { inner: shared.clone(), purger: Purger::default() }, url)?;
+        Ok((Self { inner: shared, purger }, is_new))
     }
 }
 
@@ -297,27 +300,27 @@ impl RecordStore for NatsStore {
     }
 
     fn capabilities(&self) -> Capabilities {
-        self.0.settings.capabilities()
+        self.inner.settings.capabilities()
     }
 
     fn clock(&self) -> Clock {
-        self.0.connection.clock.clone()
+        self.inner.connection.clock.clone()
     }
 
     fn clock_margin(&self) -> Duration {
-        self.0.settings.clock_margin
+        self.inner.settings.clock_margin
     }
 
     fn notifier(&self) -> WaiterNotifier {
-        self.0.notifier.clone()
+        self.inner.notifier.clone()
     }
 
     fn origin(&self) -> Option<String> {
-        Some(self.0.client.clone())
+        Some(self.inner.client.clone())
     }
 
     async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<Revision>> {
-        let this = &*self.0;
+        let this = &*self.inner;
         let connection = this.connection.wait_until_connected(answer_by).await?;
         let subject = this.settings.subjects.record(key);
         let no_details = json!({});
@@ -328,7 +331,7 @@ impl RecordStore for NatsStore {
     }
 
     async fn swap(&self, change: &Change<Revision>) -> Result<SwapOutcome<Revision>> {
-        let outcome = self.0.publish(change).await.inspect_err(|error| self.0.messages.doubt_server(error));
+        let outcome = self.inner.publish(change).await.inspect_err(|error| self.inner.messages.doubt_server(error));
         let is_written = match &outcome {
             Ok(SwapOutcome::Written { .. }) => true,
             Ok(SwapOutcome::Conflict(_) | SwapOutcome::Throttled(_)) => false,
@@ -338,7 +341,7 @@ impl RecordStore for NatsStore {
         if is_written {
             // Stop waiting at `answer_by`. A waiter that receives no notification reads the record within a few
             // seconds.
-            self.0.connection.clock.timeout_at(change.answer_by, self.0.notify(change)).await;
+            self.inner.connection.clock.timeout_at(change.answer_by, self.inner.notify(change)).await;
         }
         outcome
     }
@@ -351,7 +354,7 @@ impl RecordStore for NatsStore {
         _since: Option<&Revision>,
         at_most: Duration,
     ) -> Result<()> {
-        self.0.connection.clock.sleep(at_most).await;
+        self.inner.connection.clock.sleep(at_most).await;
         Ok(())
     }
 
@@ -359,7 +362,7 @@ impl RecordStore for NatsStore {
         // Attach the server's time to the first record only. During a long scan, the time would become stale and could
         // be mistaken for a clock jump on the server (rule C2).
         let mut is_first = true;
-        let records = self.0.clone().scan(prefix.to_owned()).map(move |scanned| {
+        let records = self.inner.clone().scan(prefix.to_owned()).map(move |scanned| {
             let Scanned { key, snapshot, began, .. } = scanned?;
             let snapshot = snapshot?;
             Ok((key, Snapshot { reading: std::mem::take(&mut is_first).then_some(began), ..snapshot }))
@@ -368,17 +371,17 @@ impl RecordStore for NatsStore {
     }
 
     fn notes(&self) -> Option<&dyn NoteStore> {
-        Some(&self.0.messages)
+        Some(&self.inner.messages)
     }
 
     async fn diagnose(&self) -> Result<dlock_core::Diagnosis> {
-        crate::diagnosis::diagnose(&self.0.connection, &self.0.settings).await
+        crate::diagnosis::diagnose(&self.inner.connection, &self.inner.settings).await
     }
 
     async fn close(&self) -> Result<()> {
-        self.1.stop();
-        locked(&self.0.tasks).abort_all();
-        self.0.connection.close().await;
+        self.purger.stop();
+        locked(&self.inner.tasks).abort_all();
+        self.inner.connection.close().await;
         Ok(())
     }
 }
@@ -394,11 +397,11 @@ impl Purge for NatsStore {
             let snapshot = snapshot.ok().filter(|_| written.is_some_and(|written| written + unused_for < began.at));
             ready(Ok(snapshot.map(|snapshot| (key, Snapshot { reading: Some(began), ..snapshot }))))
         };
-        self.0.clone().scan(prefix.to_owned()).try_filter_map(if_unused).boxed()
+        self.inner.clone().scan(prefix.to_owned()).try_filter_map(if_unused).boxed()
     }
 
     async fn delete(&self, key: &LockKey, version: &Revision) -> Result<bool> {
-        let this = &*self.0;
+        let this = &*self.inner;
         if !this.is_current(version, &this.connection.wait_until_connected(Moment::MAX).await?) {
             return Ok(false);
         }

@@ -128,7 +128,7 @@ impl ObjectRecordStore {
         let (store, is_new) = Self::open(url, own, true).await?;
         store.check_once(store.default_answer_by()).await?;
         let done = if is_new { "created" } else { "found" };
-        Ok(format!("{done} {}, which honours conditional writes", store.0.bucket_description))
+        Ok(format!("{done} {}, which honours conditional writes", store.inner.bucket_description))
     }
 
     /// Returns the store, and whether the bucket is new.
@@ -160,8 +160,8 @@ impl ObjectRecordStore {
             deleter: opened.deleter,
             checks_deletions: OnceCell::new(),
         };
-        let store = Self(Arc::new(shared), Purger::default());
-        Ok((Self(store.0.clone(), Purger::for_url(store, url)?), is_new))
+        let store = Self { inner: Arc::new(shared), purger: Purger::default() };
+        Ok((Self { inner: store.inner.clone(), purger: Purger::for_url(store, url)? }, is_new))
     }
 }
 

@@ -21,7 +21,7 @@ const HEADING: &str = "dlock note\n";
 impl ObjectRecordStore {
     fn note_path(&self, name: &LockKey) -> Path {
         // This can't fail, because the path of a key is valid.
-        Path::parse(format!("{}{MARK}", path_of(&self.0.settings.folder, name))).unwrap_or_default()
+        Path::parse(format!("{}{MARK}", path_of(&self.inner.settings.folder, name))).unwrap_or_default()
     }
 }
 
@@ -33,7 +33,7 @@ impl NoteStore for ObjectRecordStore {
         };
         let text = object.content.strip_prefix(HEADING.as_bytes()).unwrap_or_default();
         let version =
-            if self.0.settings.provider == Provider::Gcs { object.version.version } else { object.version.e_tag };
+            if self.inner.settings.provider == Provider::Gcs { object.version.version } else { object.version.e_tag };
         Note::decode(name, text, version.unwrap_or_default()).map(Some)
     }
 
@@ -45,13 +45,17 @@ impl NoteStore for ObjectRecordStore {
         let version = expected
             .map(|note| UpdateVersion { e_tag: Some(note.version.clone()), version: Some(note.version.clone()) });
         let send = |extensions| {
-            self.0.bucket.put_opts(&path, format!("{HEADING}{text}").into(), put_options(version.clone(), extensions))
+            self.inner.bucket.put_opts(
+                &path,
+                format!("{HEADING}{text}").into(),
+                put_options(version.clone(), extensions),
+            )
         };
-        let reply = self.0.requester.send(answer_by, send).await?;
+        let reply = self.inner.requester.send(answer_by, send).await?;
         if reply.refusal().is_some_and(|refusal| refusal.is_conflict(expected.is_some())) {
             return Ok(false);
         }
-        reply.into_output(&self.0.bucket_description).map(|_| true)
+        reply.into_output(&self.inner.bucket_description).map(|_| true)
     }
 
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {

@@ -26,7 +26,7 @@ impl Purge for ObjectRecordStore {
         let unused = old.try_filter_map(move |(key, _)| {
             let this = this.clone();
             async move {
-                let path = path_of(&this.0.settings.folder, &key);
+                let path = path_of(&this.inner.settings.folder, &key);
                 let (Some(object), Some(reading)) = this.get(&path, this.default_answer_by()).await? else {
                     return Ok(None);
                 };
@@ -41,12 +41,12 @@ impl Purge for ObjectRecordStore {
     }
 
     async fn delete(&self, key: &LockKey, version: &UpdateVersion) -> Result<bool> {
-        let StoreInner { bucket, deleter, requester, settings, checks_deletions, .. } = &*self.0;
+        let StoreInner { bucket, deleter, requester, settings, checks_deletions, .. } = &*self.inner;
         checks_deletions.get_or_try_init(|| probe_deletions(&**bucket, deleter, requester, settings)).await?;
         let reply = deleter.send(requester, &path_of(&settings.folder, key), version, self.default_answer_by()).await?;
         if reply.refusal().is_some_and(|refusal| refusal.is_conflict(true)) {
             return Ok(false);
         }
-        reply.into_output(&self.0.bucket_description).map(|()| true)
+        reply.into_output(&self.inner.bucket_description).map(|()| true)
     }
 }

@@ -51,7 +51,10 @@ pub type ObjectBackend = RecordBackend<ObjectRecordStore>;
 /// `DLOCK_TEST_S3_URL`, `DLOCK_TEST_GCS_URL` or `DLOCK_TEST_AZURE_URL` to an unused folder, and run `cargo test -p
 /// dlock-object --test conformance`.
 #[derive(Clone, Debug)]
-pub struct ObjectRecordStore(pub(crate) Arc<StoreInner>, pub(crate) Purger);
+pub struct ObjectRecordStore {
+    pub(crate) inner: Arc<StoreInner>,
+    pub(crate) purger: Purger,
+}
 
 pub(crate) struct StoreInner {
     pub(crate) bucket: Arc<dyn Bucket>,
@@ -100,7 +103,7 @@ pub(crate) fn put_options(expected: Option<UpdateVersion>, extensions: Extension
 
 impl ObjectRecordStore {
     pub(crate) async fn check_once(&self, answer_by: Moment) -> Result<()> {
-        let this = &*self.0;
+        let this = &*self.inner;
         if !this.is_checked.load(Ordering::Relaxed) {
             probe_writes(&*this.bucket, &this.requester, &this.settings, answer_by).await?;
             this.is_checked.store(true, Ordering::Relaxed);
@@ -109,11 +112,11 @@ impl ObjectRecordStore {
     }
 
     pub(crate) fn default_answer_by(&self) -> Moment {
-        self.0.requester.clock.now() + self.0.settings.op_timeout
+        self.inner.requester.clock.now() + self.inner.settings.op_timeout
     }
 
     pub(crate) async fn get(&self, path: &Path, answer_by: Moment) -> Result<(Option<Object>, Option<ClockReading>)> {
-        let this = &*self.0;
+        let this = &*self.inner;
         let send = |extensions| async move {
             let object = this.bucket.get_opts(path, GetOptions { extensions, ..GetOptions::default() }).await?;
             let version = UpdateVersion { e_tag: object.meta.e_tag.clone(), version: object.meta.version.clone() };
@@ -148,7 +151,7 @@ impl ObjectRecordStore {
     ) -> BoxStream<'static, Result<Vec<(LockKey, Duration)>>> {
         let this = self.clone();
         let prefix = prefix.to_owned();
-        let folder = this.0.settings.folder.clone();
+        let folder = this.inner.settings.folder.clone();
         // If the prefix is not a valid key, the whole folder is listed.
         let mut names = format!("{folder}/");
         if let Ok(key) = LockKey::new(&*prefix) {
@@ -194,7 +197,7 @@ impl ObjectRecordStore {
         prefix: &str,
         page_token: Option<String>,
     ) -> Result<(PaginatedListResult, Option<ClockReading>)> {
-        let this = &*self.0;
+        let this = &*self.inner;
         let send = |extensions| {
             let options = PaginatedListOptions { page_token: page_token.clone(), extensions, ..Default::default() };
             this.bucket.list_paginated(Some(prefix), options)
@@ -215,29 +218,31 @@ impl RecordStore for ObjectRecordStore {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let Settings { polling, .. } = &self.0.settings;
-        if self.0.has_slow_writes { polling.slow_capabilities() } else { polling.capabilities() }
+        let Settings { polling, .. } = &self.inner.settings;
+        if self.inner.has_slow_writes { polling.slow_capabilities() } else { polling.capabilities() }
     }
 
     fn max_queue(&self) -> usize {
-        if self.0.has_slow_writes { Polling::SLOW_MAX_QUEUE } else { MAX_QUEUE }
+        if self.inner.has_slow_writes { Polling::SLOW_MAX_QUEUE } else { MAX_QUEUE }
     }
 
     fn clock(&self) -> Clock {
-        self.0.requester.clock.clone()
+        self.inner.requester.clock.clone()
     }
 
     fn clock_margin(&self) -> Duration {
-        self.0.settings.polling.clock_margin
+        self.inner.settings.polling.clock_margin
     }
 
     async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<UpdateVersion>> {
-        to_snapshot(self.get(&path_of(&self.0.settings.folder, key), answer_by.min(self.default_answer_by())).await?)
+        to_snapshot(
+            self.get(&path_of(&self.inner.settings.folder, key), answer_by.min(self.default_answer_by())).await?,
+        )
     }
 
     async fn swap(&self, change: &Change<UpdateVersion>) -> Result<SwapOutcome<UpdateVersion>> {
         self.check_once(change.answer_by).await?;
-        let this = &*self.0;
+        let this = &*self.inner;
         let path = path_of(&this.settings.folder, &change.key);
         let content = content(&change.key, &change.next);
         let send = |extensions| {
@@ -263,7 +268,7 @@ impl RecordStore for ObjectRecordStore {
         _since: Option<&UpdateVersion>,
         _at_most: Duration,
     ) -> Result<()> {
-        self.0.settings.polling.pause(&self.0.requester.clock).await;
+        self.inner.settings.polling.pause(&self.inner.requester.clock).await;
         Ok(())
     }
 
@@ -272,7 +277,7 @@ impl RecordStore for ObjectRecordStore {
     }
 
     async fn close(&self) -> Result<()> {
-        self.1.stop();
+        self.purger.stop();
         Ok(())
     }
 

@@ -41,11 +41,14 @@ struct Caller {
 }
 
 /// Takes a caller's edit out of the writer, also if its future is dropped.
-struct Submitted<'a, V: Clone + PartialEq>(&'a CachedRecord<V>, u64);
+struct Submitted<'a, V: Clone + PartialEq> {
+    record: &'a CachedRecord<V>,
+    caller: u64,
+}
 
 impl<V: Clone + PartialEq> Drop for Submitted<'_, V> {
     fn drop(&mut self) {
-        let Self(record, caller) = *self;
+        let Self { record, caller } = *self;
         let mut state = locked(&record.state);
         state.writer.leave(caller);
         // The last member drops the request, and with it the store's own future.
@@ -135,7 +138,7 @@ impl<S: RecordStore> RecordUpdater<S> {
             state.callers.insert(caller, Caller { cancel: cancel.cloned(), call: None });
             caller
         };
-        let _submitted = Submitted(&record, caller);
+        let _submitted = Submitted { record: &record, caller };
         loop {
             let changed = record.changed.notified();
             let (until, call) = {
