@@ -64,7 +64,7 @@ impl Harness for Cosmos {
     }
 
     fn faults(&self) -> &'static [Fault] {
-        const FAULTS: &[Fault] = &[
+        const ON_OWN_SERVER: &[Fault] = &[
             Fault::LoseData,
             Fault::Purge,
             Fault::Garbage,
@@ -76,8 +76,19 @@ impl Harness for Cosmos {
             Fault::Password,
             Fault::Restart,
         ];
+        const ON_ANY_SERVER: &[Fault] = &[
+            Fault::LoseData,
+            Fault::Purge,
+            Fault::Garbage,
+            Fault::Leftovers,
+            Fault::Processes,
+            Fault::RecordStore,
+            Fault::Proxy,
+            Fault::Twice,
+            Fault::Password,
+        ];
         // Only the process that started the server can restart it.
-        if self.server.lock().unwrap().is_some() { FAULTS } else { &FAULTS[..9] }
+        if self.server.lock().unwrap().is_some() { ON_OWN_SERVER } else { ON_ANY_SERVER }
     }
 
     async fn restart(&self) -> Result<()> {

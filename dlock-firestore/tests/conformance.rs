@@ -55,7 +55,7 @@ impl Harness for Firestore {
     }
 
     fn faults(&self) -> &'static [Fault] {
-        const FAULTS: &[Fault] = &[
+        const ON_OWN_SERVER: &[Fault] = &[
             Fault::LoseData,
             Fault::Purge,
             Fault::Garbage,
@@ -66,8 +66,18 @@ impl Harness for Firestore {
             Fault::Twice,
             Fault::Restart,
         ];
+        const ON_ANY_SERVER: &[Fault] = &[
+            Fault::LoseData,
+            Fault::Purge,
+            Fault::Garbage,
+            Fault::Leftovers,
+            Fault::Processes,
+            Fault::RecordStore,
+            Fault::Proxy,
+            Fault::Twice,
+        ];
         // Only the process that started the server can restart it.
-        if self.server.lock().unwrap().is_some() { FAULTS } else { &FAULTS[..8] }
+        if self.server.lock().unwrap().is_some() { ON_OWN_SERVER } else { ON_ANY_SERVER }
     }
 
     async fn restart(&self) -> Result<()> {

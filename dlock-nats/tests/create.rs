@@ -114,8 +114,12 @@ async fn clients_of_leaf_nodes_share_the_locks_of_the_hub() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn errors_name_the_limits_of_the_account() {
-    let configuration = "no_auth_user: app\naccounts { APP { users: [{ user: app }], jetstream: { max_bytes_required: \
-                         true, max_streams: 1, max_file: 8MB, disk_max_stream_bytes: 4MB } } }";
+    let configuration = "
+        no_auth_user: app
+        accounts { APP {
+            users: [{ user: app }]
+            jetstream: { max_bytes_required: true, max_streams: 1, max_file: 8MB, disk_max_stream_bytes: 4MB }
+        } }";
     let server = NatsServer::start_with(&NatsOptions { configuration: configuration.into(), ..NatsOptions::default() });
     let init = async |rest: &str| NatsStore::init(&format!("{}/{rest}", server.url()).parse().unwrap()).await;
     let refused = async |rest: &str, advice: &str| {

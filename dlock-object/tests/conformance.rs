@@ -37,10 +37,8 @@ const SERVERS: [(&str, ObjectServerKind, Option<&str>); 4] = [
     ("azure", ObjectServerKind::Azure, Some("AZURE")),
 ];
 
-/// `Restart` needs a server that keeps its data when it is killed. `Processes`, `Proxy` and `Twice` only work on a
-/// server started by this test. A quick run skips these four faults, as well as `RecordStore`. `Bucket::faults` relies
-/// on this order.
-const FAULTS: [Fault; 9] = [
+/// For a server that keeps its data when it is killed.
+const DURABLE_FAULTS: &[Fault] = &[
     Fault::Restart,
     Fault::Processes,
     Fault::Proxy,
@@ -52,9 +50,28 @@ const FAULTS: [Fault; 9] = [
     Fault::Leftovers,
 ];
 
+/// For a server that would lose its data in a `Restart`.
+const VOLATILE_FAULTS: &[Fault] = &[
+    Fault::Processes,
+    Fault::Proxy,
+    Fault::Twice,
+    Fault::RecordStore,
+    Fault::LoseData,
+    Fault::Purge,
+    Fault::Garbage,
+    Fault::Leftovers,
+];
+
+/// For a server that this test has not started.
+const EXTERNAL_FAULTS: &[Fault] =
+    &[Fault::RecordStore, Fault::LoseData, Fault::Purge, Fault::Garbage, Fault::Leftovers];
+
+/// For a quick run.
+const QUICK_FAULTS: &[Fault] = &[Fault::LoseData, Fault::Purge, Fault::Garbage, Fault::Leftovers];
+
 /// Omits `Processes`, because one of its cases sets a client's clock back an hour. MinIO would then reject that
 /// client's signatures.
-const MINIO_FAULTS: [Fault; 10] = [
+const MINIO_FAULTS: &[Fault] = &[
     Fault::Restart,
     Fault::Proxy,
     Fault::Twice,
@@ -66,6 +83,10 @@ const MINIO_FAULTS: [Fault; 10] = [
     Fault::Password,
     Fault::Tls,
 ];
+
+/// For a quick run on MinIO.
+const QUICK_MINIO_FAULTS: &[Fault] =
+    &[Fault::LoseData, Fault::Purge, Fault::Garbage, Fault::Leftovers, Fault::Password, Fault::Tls];
 
 #[derive(Debug)]
 struct Bucket {
@@ -148,12 +169,12 @@ impl Harness for Bucket {
     fn faults(&self) -> &'static [Fault] {
         let is_quick = std::env::var_os("DLOCK_CONFORMANCE_QUICK").is_some_and(|value| value == "1");
         match self.kind {
-            _ if self.server.lock().unwrap().is_none() => &FAULTS[4..],
-            ObjectServerKind::S3 | ObjectServerKind::RacyS3 => &FAULTS,
-            ObjectServerKind::Gcs | ObjectServerKind::Azure if is_quick => &FAULTS[5..],
-            ObjectServerKind::Gcs | ObjectServerKind::Azure => &FAULTS[1..],
-            ObjectServerKind::Minio | ObjectServerKind::MinioWithTls if is_quick => &MINIO_FAULTS[4..],
-            ObjectServerKind::Minio | ObjectServerKind::MinioWithTls => &MINIO_FAULTS,
+            _ if self.server.lock().unwrap().is_none() => EXTERNAL_FAULTS,
+            ObjectServerKind::S3 | ObjectServerKind::RacyS3 => DURABLE_FAULTS,
+            ObjectServerKind::Gcs | ObjectServerKind::Azure if is_quick => QUICK_FAULTS,
+            ObjectServerKind::Gcs | ObjectServerKind::Azure => VOLATILE_FAULTS,
+            ObjectServerKind::Minio | ObjectServerKind::MinioWithTls if is_quick => QUICK_MINIO_FAULTS,
+            ObjectServerKind::Minio | ObjectServerKind::MinioWithTls => MINIO_FAULTS,
         }
     }
 

@@ -51,8 +51,15 @@ async fn replaced_credentials_file_is_read_before_the_old_credentials_expire() {
     let write_credentials = |lifetime| {
         let permissions = json!({ "pub": {}, "sub": {}, "subs": -1, "data": -1, "payload": -1 });
         let text = format!(
-            "-----BEGIN NATS USER JWT-----\n{}\n------END NATS USER JWT------\n\n-----BEGIN USER NKEY \
-             SEED-----\n{}\n------END USER NKEY SEED------\n",
+            "\
+-----BEGIN NATS USER JWT-----
+{}
+------END NATS USER JWT------
+
+-----BEGIN USER NKEY SEED-----
+{}
+------END USER NKEY SEED------
+",
             jwt("user", &account, &user, lifetime, permissions),
             user.seed().unwrap(),
         );
