@@ -1,4 +1,4 @@
-//! Older names that programs may still use. dlock itself uses none of them.
+//! Older names that programs may still use. dlock itself uses none of them, except to keep them working.
 
 use crate::memory::MemoryStore;
 use crate::record::{ClockReading, RecordBackend, RecordStore};

@@ -1,4 +1,4 @@
-//! [`CosmosStore`].
+//! [`CosmosStore`]: stores lock records as items of a container.
 
 use crate::container::{Container, read_clock};
 use crate::error::unexpected_reply;

@@ -1,4 +1,4 @@
-//! [`DynamoStore`].
+//! [`DynamoStore`]: stores lock records as items of a table.
 
 use crate::config::Settings;
 use crate::item::{Item, VERSION, dated, from_item, is_note, key_of, lock_id, to_item, version_value};

@@ -1,4 +1,4 @@
-//! [`FirestoreStore`].
+//! [`FirestoreStore`]: stores lock records as documents of a collection.
 
 use crate::call::{Answer, Service, clock_reading};
 use crate::config::{READ_AGE, Settings};

@@ -1,4 +1,4 @@
-//! [`KubeStore`].
+//! [`KubeStore`]: stores lock records in Lease objects.
 
 use crate::api::Api;
 use crate::config::Settings;

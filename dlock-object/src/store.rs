@@ -1,4 +1,4 @@
-//! [`ObjectRecordStore`].
+//! [`ObjectRecordStore`]: stores lock records as objects in a bucket.
 
 use crate::bucket::Bucket;
 use crate::config::Settings;

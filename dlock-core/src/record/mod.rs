@@ -45,26 +45,27 @@
 //! - **Expiry.** Each write also removes expired entries and moves the next waiters to `holders`. A waiter sends its
 //!   request again when the holder's lease expires.
 
-// Source files:
+// These files do no I/O, and read no clock except in `ClockReading::of_this_machine`. So the model checker in
+// testing/model-check can run them with every possible order of events. The items that only it needs are hidden from
+// the docs.
 //
 // - document.rs: `Record` and its JSON
 // - transitions.rs: acquire, renew and remove, as functions of a record
 // - store_clock.rs, expiry.rs: the time on the store's clock, and which entries have expired
 // - planner.rs: whether a change needs a write, and when a waiter reads
 // - edit.rs, writer/: a caller's change as data, and the state machine that commits the changes of a record in groups
+//
+// These files connect them to a store:
+//
 // - store.rs, connect.rs: the traits that the author of a store implements
 // - polling.rs: settings of stores that are polled, most of them over HTTP
 // - commit.rs, send.rs: run that state machine for its callers, and send its requests
 // - updater.rs: what the records of a client share
-// - batches.rs: requests that gather go out as one
+// - batches.rs: sends concurrent requests as one batch
 // - gate.rs, entrance.rs: a lock of the server in front of the record, which orders the waiters
 // - backend.rs, lease.rs: the `LockBackend` and its leases
-// - acquire.rs: a try, and a wait in the queue
+// - acquire.rs: `try_acquire`, and the wait in the queue
 // - purge.rs: deletes the records of unused locks
-//
-// The files of the first five lines do no I/O. Nor do they read a clock, except in `ClockReading::of_this_machine`. So
-// the model checker in testing/model-check can run them with every possible order of events. What only it needs is
-// hidden from the docs.
 
 mod acquire;
 mod backend;

@@ -1,4 +1,4 @@
-//! [`ConnectionString`].
+//! [`ConnectionString`]: reads the settings in one of Azure's connection strings.
 
 use dlock_core::{Error, Result};
 use std::fmt;

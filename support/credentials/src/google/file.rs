@@ -1,4 +1,4 @@
-//! [`CredentialsFile`].
+//! [`CredentialsFile`]: finds and reads a file with Google credentials.
 
 use crate::variable;
 use dlock_core::input::read_file;
