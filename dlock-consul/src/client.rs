@@ -104,7 +104,7 @@ impl ConsulClient {
             biased;
             reply = self.send_to(server, method, path, query, body, Moment::MAX) => reply?,
             () = self.leave_if_sick(server % self.servers.len()), if self.servers.len() > 1 => {
-                let message = "the client has left a server that did not answer";
+                let message = "the client has left a server that did not respond";
                 return Err(Error::new(ErrorKind::Unavailable, message).with_effect(Effect::Unknown));
             }
         };

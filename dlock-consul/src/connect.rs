@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 /// The driver for `consul:` and `consuls:` URLs.
 ///
-/// # Logins
+/// # Authentication
 ///
 /// | way to log in | how | tested against |
 /// |---|---|---|
@@ -21,15 +21,15 @@ use std::sync::Arc;
 ///
 /// # Variables
 ///
-/// The client obeys the variables of the `consul` command. The URL takes precedence.
+/// The client honours the variables of the `consul` command. The URL takes precedence.
 ///
 /// | variable | effect |
 /// |---|---|
 /// | `CONSUL_HTTP_ADDR` | The address, if the URL has no host: `consul://` or `consul:///prefix`. Unix sockets are not supported. |
-/// | `CONSUL_HTTP_SSL` | Turns TLS on for that address. With it, `consul://host` is refused. |
+/// | `CONSUL_HTTP_SSL` | Turns TLS on for that address. With it, `consul://host` is rejected. |
 /// | `CONSUL_HTTP_TOKEN_FILE`, `CONSUL_HTTP_TOKEN` | The ACL token. The file takes precedence. |
 /// | `CONSUL_HTTP_AUTH` | `user:password` for HTTP basic authentication. |
-/// | `CONSUL_CACERT`, `CONSUL_CAPATH` | A file or a folder with the authorities. The folder is read once. |
+/// | `CONSUL_CACERT`, `CONSUL_CAPATH` | A file or a folder with the CA certificates. The folder is read once. |
 /// | `CONSUL_CLIENT_CERT`, `CONSUL_CLIENT_KEY`, `CONSUL_TLS_SERVER_NAME` | The same as `cert`, `key` and `domain`. |
 /// | `CONSUL_NAMESPACE`, `CONSUL_PARTITION` | The same as `ns` and `partition`, if the URL has no host. Otherwise, only a warning. |
 /// | `CONSUL_HTTP_SSL_VERIFY` | Only a warning. dlock always checks the server's certificate. |

@@ -146,7 +146,7 @@ fn classify(status: u16, text: &str, scope: &Scope) -> (ErrorKind, Effect, Strin
         400 | 404 | 405 | 409 | 413 => {
             (ErrorKind::Unexpected, Effect::NotApplied, "the server refused a request".to_owned())
         }
-        _ => (ErrorKind::Unavailable, Effect::Unknown, "the server answered with an error".to_owned()),
+        _ => (ErrorKind::Unavailable, Effect::Unknown, "the server responded with an error".to_owned()),
     }
 }
 

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 /// The driver for `cosmos:` URLs.
 ///
-/// # Logins
+/// # Authentication
 ///
 /// The client uses the first of these:
 ///
@@ -82,9 +82,10 @@ impl CosmosStore {
         Ok(Self::open(url, None, url.flag("create")?).await?.0)
     }
 
-    /// Like [`CosmosStore::connect`], but with the program's own access tokens for the scope `https://cosmos.azure.com/.default`. A background
-    /// task calls `fetch` before the last token expires, and after the service has rejected it. `fetch` must not block,
-    /// and reports a failure that may pass as [`Unavailable`](dlock_core::ErrorKind::Unavailable).
+    /// Like [`CosmosStore::connect`], but with the program's own access tokens for the scope
+    /// `https://cosmos.azure.com/.default`. A background task calls `fetch` before the last token expires, and after
+    /// the service has rejected it. `fetch` must not block, and reports a transient failure as
+    /// [`Unavailable`](dlock_core::ErrorKind::Unavailable).
     ///
     /// # Cancel safety
     /// Cancel-safe.

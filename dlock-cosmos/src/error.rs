@@ -85,7 +85,7 @@ pub(crate) fn refusal(reply: &Reply, settings: &Settings) -> Error {
             (ErrorKind::Unavailable, "the service can't serve requests now".to_owned())
         }
         Status::Done | Status::Conflict | Status::Refused => {
-            (ErrorKind::Unexpected, "the service answered with an error".to_owned())
+            (ErrorKind::Unexpected, "the service responded with an error".to_owned())
         }
     };
     let source = format!("{}: {}", reply.status, String::from_utf8_lossy(&reply.body));

@@ -31,9 +31,9 @@ pub type CosmosBackend = RecordBackend<CosmosStore>;
 ///
 /// - **If a single partition fails over** (per-partition automatic failover), its locks are unavailable until it moves
 ///   back, because dlock writes only to the account's write region.
-/// - **Consistency below `Session`** is refused, because a holder could read an old record and lose its lock. With
-///   `Session`, an old record can only delay a waiter, or make `try_acquire` miss a release. A listing, and a client
-///   that only looks, may also show an old note.
+/// - **Consistency below `Session`** is rejected, because a holder could read an old record and lose its lock. With
+///   `Session`, an old record can only delay a waiter, or make `try_acquire` miss a release. A listing, and a read-only
+///   client, may also show an old note.
 #[derive(Clone, Debug)]
 pub struct CosmosStore {
     pub(crate) inner: Arc<Container>,

@@ -21,7 +21,7 @@ use std::sync::Arc;
 /// `AWS_USE_DUALSTACK_ENDPOINT`. With `aws-credentials`, a profile can select the endpoint too. A compatible server
 /// must send the `Date` header.
 ///
-/// # Logins
+/// # Authentication
 ///
 /// | login | needs the feature | tested against |
 /// |---|---|---|
@@ -45,6 +45,9 @@ pub fn driver() -> Driver {
 
 /// Like [`driver`], but with the program's own client: see [`DynamoStore::connect_with_client`]. A URL with a key keeps
 /// that key, so a move can lead to another account.
+///
+/// The client's connections may depend on your runtime, so `own_thread` does not protect the locks while that runtime
+/// is blocked.
 pub fn driver_with(client: Client) -> Driver {
     driver_for(Some(Own::Client(client)))
 }
@@ -111,7 +114,7 @@ impl DynamoStore {
     }
 
     /// Like [`DynamoStore::connect`], but with the configuration of the program's own client, except for its retries
-    /// and time limits. The URL's `region` and `endpoint` override the client's.
+    /// and timeouts. The URL's `region` and `endpoint` override the client's.
     ///
     /// The SDK fetches such a client's credentials inside a request. If they expire, prefer
     /// [`DynamoStore::connect_with_credentials`], because a slow fetch can cost a holder its lock.

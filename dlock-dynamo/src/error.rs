@@ -143,10 +143,10 @@ pub(crate) fn from_sdk<E: ServiceError>(error: SdkError<E>, was_sent: bool, tabl
         (ErrorKind::InvalidConfig, _) => "the service refused the request as invalid".to_owned(),
         (ErrorKind::Unavailable, code) if is_throttled(code) => explain_throttling(&error, table),
         (ErrorKind::Unavailable, _) if is_connection_refused(&error) => {
-            "the service did not answer; check the endpoint, and the proxy if HTTP_PROXY is set".to_owned()
+            "the service did not respond; check the endpoint, and the proxy if HTTP_PROXY is set".to_owned()
         }
-        (ErrorKind::Unavailable, _) => "the service did not answer, or can't serve requests now".to_owned(),
-        _ => "the service answered with an error".to_owned(),
+        (ErrorKind::Unavailable, _) => "the service did not respond, or can't serve requests now".to_owned(),
+        _ => "the service responded with an error".to_owned(),
     };
     // The SDK's error contains the reply, which may hold private data. Keep only the text of the error.
     let is_missing = code(&error) == "ResourceNotFoundException";
@@ -179,7 +179,7 @@ fn explain_throttling<E: ServiceError>(error: &SdkError<E>, table: &str) -> Stri
             return format!("another transaction or region is writing this item of the table {table}; try again");
         }
         _ if says(error, &["KeyRangeThroughputExceeded", "hot key"]) => {
-            "if that goes on, one key is too busy for its partition, so spread the work over more locks"
+            "if that continues, one key is too busy for its partition, so spread the work over more locks"
         }
         code if code == "RequestLimitExceeded" || says(error, &["AccountLimitExceeded"]) => {
             "ask AWS to raise the account's throughput quota"
@@ -218,7 +218,7 @@ fn is_connection_refused(error: &(dyn StdError + 'static)) -> bool {
 
 pub(crate) fn no_answer(was_sent: bool) -> Error {
     let effect = if was_sent { Effect::Unknown } else { Effect::NotApplied };
-    Error::new(ErrorKind::Unavailable, "the service did not answer in time").with_effect(effect)
+    Error::new(ErrorKind::Unavailable, "the service did not respond in time").with_effect(effect)
 }
 
 pub(crate) fn corrupt(what: &str) -> Error {

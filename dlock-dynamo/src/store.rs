@@ -30,7 +30,7 @@ pub type DynamoBackend = RecordBackend<DynamoStore>;
 /// are only for display.
 ///
 /// A note, such as a job's history, is an item whose key ends in U+FDD0 and `dlock note`. Its text is in the attribute
-/// `note`, next to the record of a free lock. dlock refuses a lock with such a key.
+/// `note`, next to the record of a free lock. dlock rejects a lock with such a key.
 ///
 /// For `purge_after`, the attribute `written` has the time of the last write, plus two minutes. An item without it
 /// counts as written when a purge first sees it.

@@ -15,7 +15,7 @@ use std::sync::atomic::AtomicBool;
 
 /// The driver for `firestore:` URLs.
 ///
-/// # Logins
+/// # Authentication
 ///
 /// The client reads the file in the parameter `credentials` or in `GOOGLE_APPLICATION_CREDENTIALS`, and then that of
 /// `gcloud`. Without a file, it asks Google Cloud's metadata server.
@@ -82,7 +82,7 @@ impl FirestoreStore {
 
     /// Like [`FirestoreStore::connect`], but with the program's own OAuth 2.0 access tokens. A background task calls
     /// `fetch` before the last token expires, and after the service has rejected it. `fetch` must not block, and
-    /// reports a failure that may pass as [`ErrorKind::Unavailable`].
+    /// reports a transient failure as [`ErrorKind::Unavailable`].
     ///
     /// # Cancel safety
     /// Cancel-safe.

@@ -103,7 +103,7 @@ impl Refusal {
                  create --location=REGION"
             }
             (_, ErrorKind::Unavailable) => "the service can't serve requests now",
-            _ => "the service answered with an error",
+            _ => "the service responded with an error",
         };
         let source = format!("{} {}", self.status, self.message);
         Error::new(kind, message).with_effect(effect).with_source(source.trim_start().to_owned())

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 /// The driver for `kube:` URLs.
 ///
-/// # Logins
+/// # Authentication
 ///
 /// The client uses the first of these:
 ///
@@ -36,8 +36,8 @@ use std::sync::Arc;
 /// A plugin's first run may take 30 s on top of `op_timeout`. On a terminal, it may ask the user, and take five
 /// minutes. Its standard error is the program's. For other providers, run `kubectl proxy`, and use `kube://?endpoint=http://127.0.0.1:8001`.
 ///
-/// The client obeys `proxy-url`, `HTTPS_PROXY`, `NO_PROXY`, `tls-server-name` and `insecure-skip-tls-verify` as
-/// `kubectl` does. It reads a file with the authority again for each connection. Like `kubectl`, it sends no
+/// The client honours `proxy-url`, `HTTPS_PROXY`, `NO_PROXY`, `tls-server-name` and `insecure-skip-tls-verify` as
+/// `kubectl` does. It reads a file with the CA certificate again for each connection. Like `kubectl`, it sends no
 /// credentials of a kubeconfig to a server with `http://`. A file may have 200,000 values and 32 MiB of text, with its
 /// aliases written out.
 pub fn driver() -> Driver {

@@ -42,13 +42,13 @@ const LIVENESS_INTERVAL: Duration = Duration::from_millis(100);
 /// The records of jobs and moves are notes: rows of the table `notes (name, text)`, which the first note creates. A
 /// power failure loses no note, because these writes wait for the disk.
 ///
-/// dlock does not change the permissions of an existing file. A command that only looks, such as `dlock ls`, needs only
-/// the right to read. It takes a missing file for an empty one, and does not create it. A user who can't read the
-/// folder `<file>-alive` sees each holder until its lease expires.
+/// dlock does not change the permissions of an existing file. A read-only command, such as `dlock ls`, needs only read
+/// permission. It treats a missing file as empty, and does not create it. A user who can't read the folder
+/// `<file>-alive` sees each holder until its lease expires.
 ///
 /// # Forks
 ///
-/// A process may fork while it holds or takes locks. Each child connects for itself. The parent's locks stay the
+/// A process may fork while it holds or takes locks. Each child must create its own client. The parent's locks stay the
 /// parent's, and end with it.
 ///
 /// - `fork` waits for the parent's current access to the file, which can take seconds if a paused process blocks the
@@ -60,9 +60,9 @@ const LIVENESS_INTERVAL: Duration = Duration::from_millis(100);
 ///
 /// # Reboots and pauses
 ///
-/// - **After a reboot**, a finished job ends at its time by the wall clock. A ticket also lasts until the machine has
-///   been up for the ticket's time, because the wall clock may be wrong. `dlock release` or `dlock break` ends it
-///   sooner.
+/// - **After a reboot**, the lock of a finished job expires according to the wall clock. A ticket also lasts until the
+///   machine has been up for the ticket's lifetime, because the wall clock may be wrong. `dlock release` or `dlock
+///   break` ends it sooner.
 /// - **A paused process in its own time namespace** may keep its lock for one more TTL.
 #[derive(Clone, Debug)]
 pub struct LocalStore {

@@ -33,6 +33,9 @@ pub fn driver() -> Driver {
 ///
 /// Call [`Locks::close`](dlock_core::Locks::close) before [`Client::shutdown`]. Otherwise the shutdown hangs for as
 /// long as a task waits for a lock, for example on a standby, because the change stream keeps a session open.
+///
+/// The client's connections may depend on your runtime, so `own_thread` does not protect the locks while that runtime
+/// is blocked.
 pub fn driver_with(client: Client) -> Driver {
     driver_for(Some(client))
 }
@@ -126,7 +129,8 @@ async fn attempt(
         return check(Source::Given(client), settings, answer_by).await;
     }
     let own = Clock::system().timeout_at(answer_by, Box::pin(OwnClient::new(url, settings.op_timeout))).await;
-    let own = own.ok_or_else(|| Error::new(ErrorKind::Unavailable, "DNS did not answer in time; check the name"))??;
+    let own =
+        own.ok_or_else(|| Error::new(ErrorKind::Unavailable, "DNS did not respond in time; check the name"))??;
     match check_own(&own, settings, answer_by).await {
         Err(_) if own.lacks_api_version(None) => check_own(&own.successor(None)?, settings, answer_by).await,
         checked => checked,

@@ -85,7 +85,7 @@ async fn chaining(diagnosis: &mut Diagnosis, store: &StoreInner, hello: &Documen
 
 async fn eviction(diagnosis: &mut Diagnosis, store: &StoreInner) -> Result<()> {
     match tokio::try_join!(deleter(&store.locks), deleter(&store.notes.collection)) {
-        Ok((None, None)) => diagnosis.ok("eviction", "the server deletes no locks and no notes"),
+        Ok((None, None)) => diagnosis.ok("eviction", "the server deletes no locks and no job histories"),
         Ok((Some(warning), _) | (_, Some(warning))) => diagnosis.warn("eviction", warning),
         Err(error) if error.kind() == ErrorKind::Unauthorized => diagnosis.unknown(
             "eviction",

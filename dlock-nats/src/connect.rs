@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 /// The driver for `nats:` and `tls:` URLs.
 ///
-/// # Logins
+/// # Authentication
 ///
 /// | way to log in | in the URL | read again for each connection | tested against |
 /// |---|---|---|---|
@@ -20,8 +20,8 @@ use std::sync::Arc;
 ///
 /// dlock reads no `NATS_` variables and no contexts of the `nats` command. Like that command, it uses no HTTP proxy.
 ///
-/// A command that only looks, such as `dlock ls`, needs only the subjects `$JS.API.STREAM.INFO.…`,
-/// `$JS.API.STREAM.MSG.GET.…` and `_INBOX.>`.
+/// A read-only command, such as `dlock ls`, needs only the subjects `$JS.API.STREAM.INFO.…`, `$JS.API.STREAM.MSG.GET.…`
+/// and `_INBOX.>`.
 ///
 /// # Leaf nodes and accounts
 ///

@@ -97,7 +97,7 @@ impl ApiError {
                 )
             }
             (_, ErrorKind::Unavailable) => format!("the servers can't read or write the bucket {bucket} at the moment"),
-            _ => "the server answered with an error".to_owned(),
+            _ => "the server responded with an error".to_owned(),
         };
         let error = Error::new(kind, message).with_effect(effect);
         let error = if self.is_no_stream() { error.not_set_up() } else { error };
@@ -188,7 +188,7 @@ fn login_refused() -> Error {
 }
 
 pub(crate) fn no_answer() -> Error {
-    Error::new(ErrorKind::Unavailable, "the server did not answer in time").with_effect(Effect::Unknown)
+    Error::new(ErrorKind::Unavailable, "the server did not respond in time").with_effect(Effect::Unknown)
 }
 
 /// The error for a request to a subject that no server handles.

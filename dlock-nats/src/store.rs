@@ -43,9 +43,9 @@ pub type NatsBackend = RecordBackend<NatsStore>;
 /// The records of jobs and moves are notes, which are never purged: the note `a/b` is the key `notes.a/b`. They need a
 /// stream with the subjects `$KV.BUCKET.>`, as every usual bucket has.
 ///
-/// # Refused buckets
+/// # Rejected buckets
 ///
-/// dlock refuses a bucket whose stream has one of these settings. It checks them when it connects, and with each read.
+/// dlock rejects a bucket whose stream has one of these settings. It checks them when it connects, and with each read.
 ///
 /// | settings | why |
 /// |---|---|
@@ -80,11 +80,12 @@ struct Scanned {
     began: ClockReading,
 }
 
+// Rule E2.
 /// The version of a record: the sequence number of its message.
 ///
 /// If a server loses its most recent messages in a power failure, it reuses their sequence numbers for new messages. A
 /// client that remembers an old sequence number could overwrite a new record. So a client treats a revision as stale
-/// after one minute or after a reconnect (rule E2).
+/// after one minute or after a reconnect.
 #[derive(Clone, Debug)]
 pub struct Revision {
     sequence: u64,

@@ -51,8 +51,11 @@ impl StreamConfig {
         if self.subjects.iter().any(has_all_keys) {
             return Ok(());
         }
-        let message =
-            format!("the stream {} can't store notes; change its subjects to {}", subjects.stream(), subjects.all());
+        let message = format!(
+            "the stream {} can't store job histories; change its subjects to {}",
+            subjects.stream(),
+            subjects.all()
+        );
         Err(Error::invalid_config(message).with_effect(Effect::NotApplied))
     }
 

@@ -22,7 +22,7 @@ use tokio::sync::OnceCell;
 /// `AWS_USE_DUALSTACK_ENDPOINT`, and with `aws-credentials` also the profile. Google Cloud Storage follows
 /// `STORAGE_EMULATOR_HOST`.
 ///
-/// # Logins
+/// # Authentication
 ///
 /// | store | login | needs the feature | tested against |
 /// |---|---|---|---|
@@ -52,8 +52,8 @@ use tokio::sync::OnceCell;
 /// | Google | `roles/storage.objectUser` | `roles/storage.objectViewer` | `storage.buckets.create` |
 /// | Azure | `Storage Blob Data Contributor` | `Storage Blob Data Reader` | the same role on the account |
 ///
-/// You can limit these rights to the folder. With `prefix=billing` in the URL or the `Config`, the client uses only
-/// objects whose names begin with `folder/billing%2F`. `purge_after` also needs `s3:DeleteObject`, or in a SAS the
+/// You can limit these permissions to the folder. With `prefix=billing` in the URL or the `Config`, the client uses
+/// only objects whose names begin with `folder/billing%2F`. `purge_after` also needs `s3:DeleteObject`, or in a SAS the
 /// permission to delete.
 pub fn driver() -> Driver {
     driver_for(None)

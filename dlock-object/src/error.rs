@@ -118,7 +118,7 @@ impl Refusal {
             (404 | 408 | 500.., _) => {
                 return (ErrorKind::Unavailable, Effect::Unknown, "can't serve requests now; try again later");
             }
-            _ => (ErrorKind::Unexpected, "answered with an error; see the details"),
+            _ => (ErrorKind::Unexpected, "responded with an error; see the details"),
         };
         (kind, Effect::NotApplied, advice)
     }
@@ -134,7 +134,7 @@ pub(crate) fn from_store(
 ) -> Error {
     let (kind, effect, advice) = match refusal {
         Some(refusal) => refusal.classify(),
-        None if was_sent => (ErrorKind::Unavailable, Effect::Unknown, "did not answer; check the network"),
+        None if was_sent => (ErrorKind::Unavailable, Effect::Unknown, "did not respond; check the network"),
         None => (ErrorKind::Unavailable, Effect::NotApplied, "can't be reached; check the network and the endpoint"),
     };
     // Don't show the whole reply, because S3 repeats the client's session token in some errors.
@@ -165,7 +165,7 @@ pub(crate) fn invalid(error: object_store::Error) -> Error {
 
 pub(crate) fn no_answer(was_sent: bool) -> Error {
     let effect = if was_sent { Effect::Unknown } else { Effect::NotApplied };
-    Error::new(ErrorKind::Unavailable, "the service gave no answer in time").with_effect(effect)
+    Error::new(ErrorKind::Unavailable, "the service did not respond in time").with_effect(effect)
 }
 
 #[cfg(test)]

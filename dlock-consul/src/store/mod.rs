@@ -36,11 +36,11 @@ pub type ConsulBackend = SessionBackend<ConsulStore>;
 ///
 /// # Format
 ///
-/// Each lock has a folder, in whose name all but ASCII letters, digits, `-` and `_` is escaped. Each holder and waiter
-/// has one key there. Its `CreateIndex` determines the place in the queue and the token. Its value has a label and a
-/// time for display. The key of a finished job or a ticket has a session of its own, and its value then also has the
-/// token and the end of a job, in the field `moved`. `dlock show` prints a ticket's whole time, because Consul does not
-/// say how much is left.
+/// Each lock has a folder, whose name escapes all characters except ASCII letters, digits, `-` and `_`. Each holder and
+/// waiter has one key there. Its `CreateIndex` determines the position in the queue and the token. Its value has a
+/// label and a time for display. The key of a finished job or a ticket has a session of its own, and its value then
+/// also has the token and the end of a job, in the field `moved`. `dlock show` prints a ticket's full lifetime, because
+/// Consul does not say how much is left.
 ///
 /// ```text
 /// dlock/invoices=2f42/x-0f9d…    exclusive

@@ -64,7 +64,7 @@ impl Registry {
     /// harmless parameters, and errors have the stores' hints.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidConfig`] if the URL is invalid. Unknown schemes and parameters are refused only when a
+    /// [`ErrorKind::InvalidConfig`] if the URL is invalid. Unknown schemes and parameters are rejected only when a
     /// client connects.
     pub fn parse(&self, url: &str) -> Result<StoreUrl> {
         self.described(StoreUrl::parse(url, &self.tables())?)

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 impl Side {
     fn notes(&self) -> Result<&dyn NoteStore> {
-        let message = "this store keeps no notes, so jobs that are done would run again; use another store";
+        let message = "this store keeps no job histories, so jobs that are done would run again; use another store";
         self.backend.notes().ok_or_else(|| self.blame(Error::new(ErrorKind::Unsupported, message)))
     }
 
@@ -115,7 +115,7 @@ impl NoteStore for Pair {
                 return Ok(true);
             }
             // The caller has decided without that change, and must look again.
-            Err(Error::new(ErrorKind::Unavailable, "another client has changed the note in the new store"))
+            Err(Error::new(ErrorKind::Unavailable, "another client has changed the job's history in the new store"))
         };
         second.await.map_err(|error| error.with_effect(Effect::Unknown))
     }

@@ -173,8 +173,8 @@ impl StoreMove {
     }
 
     /// Makes all clients of both stores use the new store's tokens. Call it only when no client has the old URL alone,
-    /// because resources refuse the tokens of such a client from now on. A switch can't be undone, but it can be
-    /// made again. The call also copies the runs of all jobs to the new store.
+    /// because resources reject the tokens of such a client from now on. A switch can't be undone, but it can be made
+    /// again. The call also copies the runs of all jobs to the new store.
     ///
     /// # Cancel safety
     /// If the future is dropped, the switch may have been made. Call `switch` again.

@@ -11,7 +11,7 @@ pub trait Connect: RecordStore + Sized {
     /// The store's capabilities with the default settings.
     const CAPABILITIES: Capabilities;
 
-    /// Connects to the store that a URL specifies. The call must be cancel-safe, and must have a time limit.
+    /// Connects to the store that a URL specifies. The call must be cancel-safe, and must have a timeout.
     async fn connect(url: &StoreUrl) -> Result<Self>;
 }
 
@@ -25,7 +25,7 @@ impl<S: Connect> RecordBackend<S> {
     /// Cancel-safe.
     ///
     /// # Errors
-    /// Fails if the URL is invalid, if the store does not answer or refuses the user, or if `dlock init` has not
+    /// Fails if the URL is invalid, if the store does not respond or rejects the user, or if `dlock init` has not
     /// prepared the store.
     pub async fn connect(url: &StoreUrl) -> Result<Self> {
         S::connect(url).await.map(Self::with_store)

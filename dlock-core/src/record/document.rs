@@ -98,8 +98,8 @@ pub struct Waiter {
     /// The waiter's id, mode, TTL and other data.
     #[serde(flatten)]
     pub entry: Entry,
-    /// When the waiter's queue entry expires. If the waiter gets the lock, its lease also expires at this time (rule
-    /// E6).
+    // Rule E6.
+    /// When the waiter's queue entry expires. If the waiter gets the lock, its lease also expires at this time.
     pub alive_until: StoreTime,
 }
 
@@ -226,11 +226,12 @@ impl Record {
         serde_json::to_string(&Document { v: FORMAT, record: self }).unwrap_or_default()
     }
 
+    // Rule E8.
     /// Reads a record from the output of [`encode`](Self::encode).
     ///
     /// # Errors
     /// [`ErrorKind::Corrupt`] if the bytes are not a record, and [`ErrorKind::Unsupported`] if a newer version of dlock
-    /// wrote the record (rule E8).
+    /// wrote the record.
     pub fn decode(bytes: &[u8]) -> Result<Self, Error> {
         // The parser's own error would quote the data, which may be another program's secret.
         let corrupt = || {

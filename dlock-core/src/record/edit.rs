@@ -18,7 +18,8 @@ pub enum Edit {
     Extend(Entry),
     /// Extends a lease.
     Renew { id: HolderId, ttl: Duration },
-    /// Parks or adopts a lock. `ends` is the end of a finished job, which needs no shortest TTL (rule P3).
+    // Rule P3.
+    /// Parks or adopts a lock. `ends` is the end of a finished job, which needs no shortest TTL.
     Transfer { from: HolderId, to: Entry, ends: Option<Moment>, refuses_late: bool },
     /// Gives a parked lock a new time. With `at_least`, that is never an earlier one.
     Prolong { id: HolderId, ttl_ms: u64, origin: Option<String>, at_least: bool, refuses_late: bool },
@@ -26,7 +27,8 @@ pub enum Edit {
     Release(HolderId),
     /// Removes a waiter, or breaks a lock.
     Remove(HolderId),
-    /// Like `Remove`, but always writes. The new version stops an acquire request that is still in flight (rule R3).
+    // Rule R3.
+    /// Like `Remove`, but always writes. The new version stops an acquire request that is still in flight.
     Withdraw(HolderId),
 }
 

@@ -12,7 +12,8 @@ use std::time::Duration;
 pub struct ExpiryView {
     /// The time on the store's clock.
     pub now: StoreNow,
-    /// How long other clients wait after a lease's expiry time before they take over the lock (rule C4).
+    // Rule C4.
+    /// How long other clients wait after a lease's expiry time before they take over the lock.
     pub margin: Duration,
     /// Entries that count as expired regardless of their expiry time. Their owners have exited, or have not renewed
     /// them for a full TTL.
@@ -50,7 +51,8 @@ const MAX_READING_AGE: Duration = Duration::from_secs(3_600);
 const MAX_UNCHANGED: usize = 4096;
 
 impl ExpiryTracker {
-    /// Creates a tracker. `margin` is the maximum difference between the clocks of the store's servers (rule C4).
+    // Rule C4.
+    /// Creates a tracker. `margin` is the maximum difference between the clocks of the store's servers.
     pub fn new(margin: Duration) -> Self {
         Self {
             clock: StoreClock::default(),
@@ -73,11 +75,12 @@ impl ExpiryTracker {
         reading.into_iter().for_each(|reading| self.observe(reading));
     }
 
+    // Rule C3.
     /// Whether the client may now write a lease with this TTL. If not, the client must first read the store's clock.
     ///
     /// If the store's clock has jumped, a new lease could get a wrong expiry time. The client therefore needs a recent
-    /// clock reading (rule C3). If the store does not report its time after each write, the last clock reading must
-    /// be less than one TTL old.
+    /// clock reading. If the store does not report its time after each write, the last clock reading must be less than
+    /// one TTL old.
     pub fn can_write_lease(&self, ttl: Duration, now: Moment) -> bool {
         let max_age = if self.replies_have_time { MAX_READING_AGE } else { ttl };
         self.clock.now(now).is_some() && now.since(self.last_reading) < max_age
@@ -127,10 +130,11 @@ impl ExpiryTracker {
         false
     }
 
+    // Rules V1, C3.
     /// The time at which a holder must treat its lease as expired. `sent` is the moment when the holder sent its last
     /// successful request.
     ///
-    /// The result is `sent + ttl - drift` (rule V1), capped at the lease's expiry time on the store's clock (rule C3).
+    /// The result is `sent + ttl - drift`, capped at the lease's expiry time on the store's clock.
     pub fn valid_until(&self, holder: &Holder, sent: Moment, ttl: Duration, now: Moment) -> Moment {
         let left = self.clock.now(now).map_or(Duration::ZERO, |store| holder.expires.since(store.latest));
         valid_until(sent, ttl).min(now + left)

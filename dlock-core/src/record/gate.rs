@@ -10,8 +10,8 @@ use futures_util::future::join_all;
 use std::fmt;
 use std::time::Duration;
 
-/// How long a client keeps a gate for one hold. Behind a longer hold, the waiters move into the record's queue (rule
-/// G3).
+// Rule G3.
+/// How long a client keeps a gate for one hold. Behind a longer hold, the waiters move into the record's queue.
 pub const LONGEST_HOLD: Duration = Duration::from_millis(200);
 
 /// On PostgreSQL, each take of a batch needs a place in the server's table of locks, which the application shares.
@@ -28,9 +28,9 @@ pub trait Gates<V: Send + 'static>: Send + Sync {
     /// If the future is dropped, the store may still carry out `take`.
     async fn enter(&self, take: &Take, visit: &Visit) -> Result<Option<Entered<V>>>;
 
-    /// Like [`enter`](Self::enter) without a wait, but only tests each gate, and leaves it open (rule G5). Returns the
-    /// replies in the same order. It may leave a take undone, for example if another transaction has locked the
-    /// record.
+    // Rule G5.
+    /// Like [`enter`](Self::enter) without a wait, but only tests each gate, and leaves it open. Returns the replies in
+    /// the same order. It may leave a take undone, for example if another transaction has locked the record.
     async fn take_where_open(&self, takes: &[(Take, Visit)]) -> Result<Vec<Result<Option<Entered<V>>>>> {
         let mut requests = Vec::new();
         for (take, visit) in takes {
@@ -53,8 +53,9 @@ pub trait Gate<V>: fmt::Debug + Send + Sync {
     /// Changes the time at which the gate opens.
     fn keep_until(&self, until: Moment);
 
-    /// Like [`RecordStore::swap`](super::RecordStore::swap), but the write does not stop other clients' takes (rule
-    /// G2). Returns `None` if nothing was sent, for example because the gate has opened.
+    // Rule G2.
+    /// Like [`RecordStore::swap`](super::RecordStore::swap), but the write does not stop other clients' takes. Returns
+    /// `None` if nothing was sent, for example because the gate has opened.
     async fn swap(&self, change: &Change<V>, then: Then) -> Option<Result<SwapOutcome<V>>>;
 }
 
@@ -66,7 +67,8 @@ pub enum Then {
     Keep,
     /// The gate opens.
     Open,
-    /// The gate opens, and a crash of the store may undo the write (rule G4).
+    // Rule G4.
+    /// The gate opens, and a crash of the store may undo the write.
     OpenUnflushed,
 }
 
@@ -117,7 +119,8 @@ impl<V> Entered<V> {
     }
 }
 
-/// A request for an exclusive lock that the store completes with a token, so that it needs no version (rule G1).
+// Rule G1.
+/// A request for an exclusive lock that the store completes with a token, so that it needs no version.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct Take {

@@ -26,11 +26,11 @@ pub enum UpdatePlan<T> {
     },
 }
 
+// Rule R3.
 /// Applies `transition` to a copy of the record, and returns what to do next.
 ///
 /// `was_read` is `false` if the record comes from the cache. If `always_write` is `true`, the record is written even if
-/// it has not changed. The record then gets a new version, so that an earlier write that is still in flight fails (rule
-/// R3).
+/// it has not changed. The record then gets a new version, so that an earlier write that is still in flight fails.
 #[doc(hidden)]
 pub fn plan_update<T>(
     record: &Record,

@@ -26,7 +26,7 @@ use std::time::{Duration, SystemTime};
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Polling {
-    /// How long a waiter pauses between two reads. Some stores charge for each read.
+    /// How long a waiter sleeps between two reads. Some stores charge for each read.
     pub interval: Duration,
     /// How much the clocks of the store's servers may differ: see
     /// [`RecordStore::clock_margin`](super::RecordStore::clock_margin).

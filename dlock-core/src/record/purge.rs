@@ -12,18 +12,19 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 use tokio::task::JoinSet;
 
-/// A [`RecordStore`] from which a [`Purger`] can delete records. Each request needs a time limit.
+/// A [`RecordStore`] from which a [`Purger`] can delete records. Each request needs a timeout.
 ///
 /// The conformance suite tests this trait only if the harness implements `Harness::purging_store`.
 #[async_trait]
 pub trait Purge: RecordStore {
+    // Rule R3.
     /// Reads the records under `prefix` that no client has written for `unused_for` on the store's clock. Each snapshot
     /// needs a clock reading, even if the store has [`read_clock`](RecordStore::read_clock). Leave out notes, and
     /// records that can't be decoded. If a request fails, return its error. The caller deletes records while the
     /// scan runs.
     ///
     /// Every write counts, also one that changes only the version: it may have withdrawn a request that is still in
-    /// flight (rule R3). So each write must store its time, unless the server does that.
+    /// flight. So each write must store its time, unless the server does that.
     fn scan_unused(
         &self,
         prefix: &str,
@@ -48,7 +49,7 @@ pub trait Purge: RecordStore {
 }
 
 /// Deletes the records of unused locks, once or in the background. The background task ends with the last clone, so
-/// keep the value in your store. The compiler warns if you drop it at once:
+/// keep the value in your store. The compiler warns if you drop it immediately:
 ///
 /// ```compile_fail
 /// # #![deny(unused_must_use)]
@@ -71,7 +72,8 @@ const DELETIONS_AT_ONCE: usize = 4;
 const LONGEST_PAUSE: Duration = Duration::from_secs(24 * 3_600);
 
 impl Purger {
-    /// A record stays at least this long, so that it stops late requests (rule R3).
+    // Rule R3.
+    /// A record stays at least this long, so that it stops late requests.
     pub const MIN_UNUSED: Duration = Duration::from_secs(3_600);
 
     /// Reads the parameter `purge_after`. Its unit `M` means months, because no record may be purged after minutes.

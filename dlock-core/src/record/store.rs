@@ -11,14 +11,17 @@ use std::time::Duration;
 /// A store that keeps one [`Record`] per key and can replace it by compare-and-swap.
 /// [`RecordBackend`](super::RecordBackend) turns the store into a [`LockBackend`](crate::LockBackend).
 ///
+/// Choose each error from the [table of error kinds](crate::backend#error-kinds), and go through the
+/// [checklist](crate::backend#checklist).
+///
 /// dlock may drop the futures of `read`, `wait_for_change` and `scan` at any time. dlock never drops the futures of
 /// `swap` and `swap_many`, so these methods must return no later than [`Change::answer_by`].
 #[async_trait]
 pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
-    /// The version of a record. **A key never has the same version twice** (rule E2), even after its record is removed
-    /// or an older copy is restored. Use [`random_id`](crate::backend::random_id), or a revision number that the
-    /// store never reuses. A counter inside the record is not enough, because it would repeat earlier values after
-    /// a restore.
+    // Rule E2.
+    /// The version of a record. **A key never has the same version twice**, even after its record is removed or an
+    /// older copy is restored. Use [`random_id`](crate::backend::random_id), or a revision number that the store never
+    /// reuses. A counter inside the record is not enough, because it would repeat earlier values after a restore.
     type Version: Clone + fmt::Debug + PartialEq + Send + Sync + 'static;
 
     /// A short name for errors, metrics and the conformance suite.
@@ -38,22 +41,23 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
         None
     }
 
-    /// The maximum difference between the clocks of the store's servers, including after a failover (rule C4). With a
-    /// larger margin, clients wait longer before they take over an expired lease. Use at least two seconds if the
-    /// time comes from the `Date` HTTP header.
+    // Rule C4.
+    /// The maximum difference between the clocks of the store's servers, including after a failover. With a larger
+    /// margin, clients wait longer before they take over an expired lease. Use at least two seconds if the time comes
+    /// from the `Date` HTTP header.
     fn clock_margin(&self) -> Duration {
         Duration::ZERO
     }
 
+    // Rule C3.
     /// Whether the time in the reply to a read may be older than its [`granularity`](ClockReading::granularity) says.
-    /// dlock then computes a holder's deadline from the time in the reply to its write, which must be exact (rule
-    /// C3).
+    /// dlock then computes a holder's deadline from the time in the reply to its write, which must be exact.
     fn read_times_may_lag(&self) -> bool {
         false
     }
 
-    /// The maximum length of a lock's queue. If the queue is full, new waiters poll the record until there is room
-    /// (rule E7).
+    // Rule E7.
+    /// The maximum length of a lock's queue. If the queue is full, new waiters poll the record until there is room.
     ///
     /// Each waiter writes the record every few seconds. If the store limits each record to a few writes per second, use
     /// [`Polling::SLOW_MAX_QUEUE`](super::Polling::SLOW_MAX_QUEUE).
@@ -61,8 +65,9 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
         MAX_QUEUE
     }
 
+    // Rule E7.
     /// Whether a request costs more money if its record is larger. Each waiter reads and rewrites the whole queue, so
-    /// dlock then keeps the queue short while the lock stays with one holder (rule E7).
+    /// dlock then keeps the queue short while the lock stays with one holder.
     fn charges_by_size(&self) -> bool {
         false
     }
@@ -108,6 +113,7 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
         None
     }
 
+    // Rule R3.
     /// Writes a record if the stored record still has the expected version.
     ///
     /// If the change expects a version but the key has no record, return [`SwapOutcome::Conflict`].
@@ -116,7 +122,7 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
     /// conflict.
     ///
     /// Keep idle records ([`Record::is_idle`]) in the store. They preserve the last fencing token, and they prevent a
-    /// delayed request from recreating the record (rule R3).
+    /// delayed request from recreating the record.
     ///
     /// A single-machine store has no delayed requests, so it may remove idle records. It then returns `None` as the
     /// version. To keep fencing tokens unique, such a store must meet two conditions:
@@ -154,7 +160,7 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Writes several records, and returns the outcomes in the same order. dlock uses this method for renewals that are
-    /// due at the same time. Several calls may be in flight at once, and must not deadlock.
+    /// due at the same time. Several calls may be in flight concurrently, and must not deadlock.
     ///
     /// If the store can send several changes in one request, override this method and
     /// [`max_batch_size`](Self::max_batch_size).
@@ -213,9 +219,9 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
         at_most: Duration,
     ) -> Result<()>;
 
-    /// dlock calls this each time a waiter in the queue of `record` begins to pause. If the
-    /// [`notifier`](Self::notifier) will probably wake this waiter at its turn, return how long it may sleep
-    /// without that. dlock then neither calls [`wait_for_change`](Self::wait_for_change) nor reads early.
+    /// dlock calls this each time a waiter in the queue of `record` begins to sleep. If the
+    /// [`notifier`](Self::notifier) will probably wake this waiter at its turn, return how long it may sleep without
+    /// that. dlock then neither calls [`wait_for_change`](Self::wait_for_change) nor reads early.
     ///
     /// Implement this if only some waiters can be woken, for example only those behind a client that sends
     /// notifications.
@@ -252,8 +258,8 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
         Ok(Diagnosis::default())
     }
 
-    /// Like [`scan`](Self::scan), but may leave out idle records. Override this method if the store can skip them
-    /// without sending them.
+    /// Like [`scan`](Self::scan), but may omit idle records. Override this method if the store can skip them without
+    /// sending them.
     fn scan_used(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<Self::Version>)>> {
         self.scan(prefix)
     }
@@ -300,8 +306,8 @@ pub enum SwapOutcome<V> {
     },
     /// The record does not have the expected version. If the reply contains the current record, return it here.
     Conflict(Option<Snapshot<V>>),
-    /// The store is overloaded, and has refused the write. dlock retries after a pause. If too little time is left for
-    /// a retry, dlock returns this error.
+    /// The store is overloaded, and has rejected the write. dlock retries after a backoff. If too little time is left
+    /// for a retry, dlock returns this error.
     Throttled(crate::Error),
 }
 

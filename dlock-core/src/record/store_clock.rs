@@ -113,8 +113,9 @@ impl Estimate {
 }
 
 impl StoreClock {
-    /// Improves the estimate with a new reading (rule C1). If the clock reading is outside the estimated range, the
-    /// store's clock has jumped or a different server has replied. The estimate is then reset (rule C2).
+    // Rules C1, C2.
+    /// Improves the estimate with a new reading. If the clock reading is outside the estimated range, the store's clock
+    /// has jumped or a different server has replied. The estimate is then reset.
     pub fn observe(&mut self, reading: &ClockReading) {
         let shown = i128::from(reading.at.0);
         let granularity = i128::try_from(reading.granularity.as_micros()).unwrap_or(i128::MAX);

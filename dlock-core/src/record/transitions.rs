@@ -8,13 +8,16 @@ use crate::backend::lease::queue_ttl;
 use crate::{HolderId, Mode};
 use std::time::Duration;
 
-/// The maximum length of a record's queue (rule E7).
+// Rule E7.
+/// The maximum length of a record's queue.
 pub const MAX_QUEUE: usize = 128;
-/// The maximum number of holders and waiters in a record (rule E7).
+// Rule E7.
+/// The maximum number of holders and waiters in a record.
 #[doc(hidden)]
 pub const MAX_ENTRIES: usize = 512;
 
-/// How far a range of fencing tokens may reach beyond the store's clock, in microseconds (rule T2).
+// Rule T2.
+/// How far a range of fencing tokens may reach beyond the store's clock, in microseconds.
 pub const MAX_TOKEN_LEAD: u64 = 2048;
 
 /// The kind of an acquire request.
@@ -25,7 +28,8 @@ pub enum AcquireKind {
     Try,
     /// Take the lock, or join its queue.
     Enqueue,
-    /// Extend the existing queue entry or lease, but never create one (rule R2).
+    // Rule R2.
+    /// Extend the existing queue entry or lease, but never create one.
     Refresh,
 }
 

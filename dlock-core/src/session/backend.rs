@@ -58,7 +58,7 @@ impl<S: SessionStore> SessionBackend<S> {
     /// Cancel-safe.
     ///
     /// # Errors
-    /// - [`Unavailable`](ErrorKind::Unavailable) if no server answers within the URL's `op_timeout`
+    /// - [`Unavailable`](ErrorKind::Unavailable) if no server responds within the URL's `op_timeout`
     /// - [`Unauthorized`](ErrorKind::Unauthorized) if the servers reject the user
     /// - [`InvalidConfig`](ErrorKind::InvalidConfig) if the URL is invalid
     /// - [`Unsupported`](ErrorKind::Unsupported) if the servers are too old
@@ -75,7 +75,7 @@ impl<S: SessionStore> SessionBackend<S> {
         Ok(Self::new(store?, clock, op_timeout))
     }
 
-    /// Creates a backend for a store that is already connected. `op_timeout` is the time limit for calls without a
+    /// Creates a backend for a store that is already connected. `op_timeout` is the timeout for calls without a
     /// [`Request`].
     ///
     /// # Panics

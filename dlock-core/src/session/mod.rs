@@ -45,8 +45,11 @@ use std::time::Duration;
 
 /// A store that represents locks as queues of entries, and deletes the entries of a session when the session ends.
 ///
-/// **Time limits.** The methods wait for replies without a time limit. [`SessionBackend`] drops the future of a method
-/// that takes too long. The store may still carry out a request after its future is dropped.
+/// Choose each error from the [table of error kinds](crate::backend#error-kinds), and go through the
+/// [checklist](crate::backend#checklist).
+///
+/// **Timeouts.** The methods wait for replies without a timeout. [`SessionBackend`] drops the future of a method that
+/// takes too long. The store may still carry out a request after its future is dropped.
 ///
 /// **Errors.** [`Effect::NotApplied`](crate::Effect::NotApplied) means that the call has not added an entry, and that
 /// no request in flight can still add one. If the session no longer exists in the store, return
@@ -84,11 +87,11 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
         usize::MAX
     }
 
-    /// Keeps a session alive for another TTL. The reply must come from a server that has up-to-date session state (rule
-    /// V6).
+    // Rules V6, V5.
+    /// Keeps a session alive for another TTL. The reply must come from a server that has up-to-date session state.
     ///
     /// If a reply is slow, dlock calls this again while the first call is in flight. Each call needs the reply to its
-    /// own request (rule V5).
+    /// own request.
     async fn keep_alive(&self, session: &Self::Session) -> Result<()>;
 
     /// Resolves as soon as the client knows that the store has ended the session. Resolves immediately if an earlier
@@ -166,14 +169,14 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
         false
     }
 
+    // Rule Q2.
     /// Watches the entry `own` and the entry `ahead` of it. Returns a future, and the lock's queue at a moment at which
     /// the watch was in place. `queue` is the caller's last read. Return it only if nothing has changed since. The
     /// future resolves in the same cases as that of [`watch`](Self::watch), and dropping it ends the watch.
     ///
-    /// **If the future returns `true`, the caller may take the lock without another read** (rule Q2). So it must prove
-    /// that the first change of these two entries since the returned queue has deleted `ahead`, and has left `own`
-    /// alone. `false` is always safe. Return it if an event may be missing or out of order, as after a new
-    /// connection.
+    /// **If the future returns `true`, the caller may take the lock without another read**. So it must prove that the
+    /// first change of these two entries since the returned queue has deleted `ahead`, and has left `own` alone.
+    /// `false` is always safe. Return it if an event may be missing or out of order, as after a new connection.
     async fn watch_hand_over(
         &self,
         _session: &Self::Session,
@@ -186,12 +189,14 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
         Err(crate::Error::new(crate::ErrorKind::Unsupported, message))
     }
 
+    // Rule P2.
     /// Deletes an entry. Returns whether the store still had the entry. In a store that [moves](Self::move_entry)
-    /// entries, it deletes the entry only while `session` has it (rule P2).
+    /// entries, it deletes the entry only while `session` has it.
     async fn delete(&self, session: &Self::Session, entry: &QueueEntry) -> Result<bool>;
 
+    // Rule R3.
     /// Deletes the request's entry if it exists. An earlier call that is still in flight must not add the entry
-    /// afterwards (rule R3).
+    /// afterwards.
     async fn withdraw(&self, session: &Self::Session, request: &Request) -> Result<()>;
 
     /// Returns the lock's state, including every field listed in [`Capabilities::shows`]. `session` is one of the
@@ -201,10 +206,11 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
     /// Lists the keys that begin with `prefix` and may have a holder or a waiter. A key may appear more than once.
     async fn keys(&self, session: Option<&Self::Session>, prefix: &str) -> Result<Vec<LockKey>>;
 
+    // Rule R3.
     /// Deletes the entry with this id from a lock's queue, no matter which client added it. Returns `false` if there is
     /// none.
     ///
-    /// A request that is still in flight must not add the entry again (rule R3).
+    /// A request that is still in flight must not add the entry again.
     async fn break_lock(&self, session: Option<&Self::Session>, key: &LockKey, holder: &HolderId) -> Result<bool>;
 
     /// Whether the store implements [`move_entry`](Self::move_entry). Locks can then be [parked](crate::Lease::park).
@@ -217,14 +223,14 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
         self.capabilities().ttl.max
     }
 
+    // Rules P2, R5.
     /// Gives an entry to another session and replaces its value, in one atomic step. The entry keeps its name, its
     /// revision and its place. Returns `false` and changes nothing unless [`EntryMove::applies_to`] the present
     /// entry.
     ///
     /// Afterwards, no [`delete`](Self::delete) or [`withdraw`](Self::withdraw) of the earlier session may remove the
-    /// entry, and no late request of that session may add it again (rule P2). A move that arrives after a
-    /// `withdraw` of the session `to` should have no effect. Otherwise, the entry blocks others until that
-    /// session's next clean-up (rule R5).
+    /// entry, and no late request of that session may add it again. A move that arrives after a `withdraw` of the
+    /// session `to` should have no effect. Otherwise, the entry blocks others until that session's next clean-up.
     async fn move_entry(&self, _step: &EntryMove<'_, Self::Session>) -> Result<bool> {
         Err(crate::backend::parked::cannot_park())
     }

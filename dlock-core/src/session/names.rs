@@ -22,7 +22,7 @@ impl EntryNames {
         Self { prefix, is_plain: false }
     }
 
-    /// Like [`new`](Self::new), for stores that refuse `%` in names. A slash in a key becomes `=2f`, so the folder of
+    /// Like [`new`](Self::new), for stores that reject `%` in names. A slash in a key becomes `=2f`, so the folder of
     /// the lock `a/b` is `a=2fb`.
     pub fn without_percent_signs(prefix: String) -> Self {
         Self { prefix, is_plain: true }
@@ -51,14 +51,15 @@ impl EntryNames {
         }
     }
 
-    /// Returns the name of a session's marker key. The session rewrites this key whenever it cancels an acquisition
-    /// (rule R3). This key can't belong to a lock, because the name of a lock's folder never begins with a dot.
+    // Rule R3.
+    /// Returns the name of a session's marker key. The session rewrites this key whenever it cancels an acquisition.
+    /// This key can't belong to a lock, because the name of a lock's folder never begins with a dot.
     pub fn mark(&self, session: &str) -> String {
         format!("{}.withdrawn/{session}", self.prefix)
     }
 
-    /// Returns the key of a note. It begins like the folder of a lock, so the rights for a prefix cover both. `suffix`
-    /// must begin with text that no escaped lock key contains.
+    /// Returns the key of a note. It begins like the folder of a lock, so the permissions for a prefix cover both.
+    /// `suffix` must begin with text that no escaped lock key contains.
     pub fn note(&self, name: &LockKey, suffix: &str) -> String {
         format!("{}{}{suffix}", self.prefix, self.segment(name))
     }

@@ -4,8 +4,8 @@ use crate::{Error, ErrorKind, FencingToken, HolderId, HolderInfo, LockInfo, Lock
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// The entries of a lock in the order in which the store created them. Only this order decides who holds the lock (rule
-/// Q2).
+// Rule Q2.
+/// The entries of a lock in the order in which the store created them. Only this order decides who holds the lock.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Queue {
     /// The store revision at which the queue was read. Zero if [`watch`](super::SessionStore::watch) does not need a
@@ -210,11 +210,12 @@ impl Queue {
         info
     }
 
+    // Rule E8.
     /// Checks the format of the entries whose values were read. Call it before you return
     /// [`TryEnqueue::Held`](super::TryEnqueue::Held).
     ///
     /// # Errors
-    /// [`Unsupported`](ErrorKind::Unsupported) if a newer version of dlock has an entry in the queue (rule E8).
+    /// [`Unsupported`](ErrorKind::Unsupported) if a newer version of dlock has an entry in the queue.
     pub fn check_format(&self) -> Result<()> {
         let Some(format) = self.entries.iter().find_map(QueueEntry::newer_format) else { return Ok(()) };
         let message = format!(

@@ -9,8 +9,8 @@ use rustls::pki_types::{PrivateKeyDer, ServerName};
 use std::fmt;
 use std::sync::Arc;
 
-/// The authorities that a client trusts, its own certificate, and the name that it expects in the server's certificate.
-/// By default, the client trusts the authorities of the operating system, and has no certificate.
+/// The CA certificates that a client trusts, its own certificate, and the name that it expects in the server's
+/// certificate. By default, the client trusts the CA certificates of the operating system, and has no certificate.
 ///
 /// All input is checked when it is added. No error shows the content of a file.
 #[derive(Clone, Default)]
@@ -44,8 +44,8 @@ impl TlsOptions {
         Ok(options)
     }
 
-    /// Reads the files with the authorities, the client's certificate and its key. For `ca`, the word `system` means
-    /// the default.
+    /// Reads the files with the CA certificates, the client's certificate and its key. For `ca`, the word `system`
+    /// means the default.
     ///
     /// # Errors
     /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if a file can't be read or used.
@@ -150,11 +150,12 @@ impl TlsOptions {
     }
 
     /// The settings for rustls. Prefer them to the PEM texts, because they also work with a client certificate of X.509
-    /// version 1, and with a server whose self-signed certificate is marked as an authority. They read the files
-    /// again for each connection, so that certificates can be renewed.
+    /// version 1, and with a server whose self-signed certificate is marked as a CA. They read the files again for each
+    /// connection, so that certificates can be renewed.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if no authority is given and the operating system has none.
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if no CA certificate is given and the operating system has
+    /// none.
     pub fn client_config(&self) -> Result<ClientConfig> {
         let trusted = (!self.trusts_any_server).then(|| self.authorities()).transpose()?;
         let options = self.clone();
@@ -165,20 +166,21 @@ impl TlsOptions {
         dlock_tls::client_config(trusted, self.identity.is_some(), current).map_err(invalid)
     }
 
-    /// Whether one of the given certificates to trust is marked as an authority, and so is more than a server's own.
+    /// Whether one of the given certificates to trust is marked as a CA, and so is more than a server's own.
     pub fn has_authority(&self) -> bool {
         self.ca.as_ref().is_some_and(Authorities::may_sign)
     }
 
-    /// The given authorities as clean PEM. `None` if the client trusts the system's.
+    /// The given CA certificates as clean PEM. `None` if the client trusts the system's.
     pub fn ca_pem(&self) -> Option<String> {
         self.ca.as_ref().map(Authorities::pem)
     }
 
-    /// The trusted authorities as clean PEM: the given ones, or else the system's.
+    /// The trusted CA certificates as clean PEM: the given ones, or else the system's.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if no authority is given and the operating system has none.
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if no CA certificate is given and the operating system has
+    /// none.
     pub fn authorities_pem(&self) -> Result<String> {
         self.authorities().map(|authorities| authorities.pem() + authorities.revocations())
     }

@@ -21,7 +21,7 @@ pub enum ErrorKind {
     InvalidKey,
     /// The store does not support the requested feature, or the backend's cargo feature is disabled.
     Unsupported,
-    /// The store refused the credentials, or the user lacks a permission.
+    /// The store rejected the credentials, or the user lacks a permission.
     Unauthorized,
     /// The store did not reply, or can't serve requests at the moment.
     Unavailable,
@@ -35,7 +35,8 @@ pub enum ErrorKind {
     Closed,
     /// Any other error.
     Unexpected,
-    /// The call of a [`Scope`](crate::Scope) would wait for ever. Drop the scope's guards, and start the work again.
+    /// The call of a [`Scope`](crate::Scope) would wait indefinitely. Drop the scope's guards, and start the work
+    /// again.
     Deadlock,
     /// A job has used all its [`attempts`](crate::Job::attempts) for this period or id, without a success.
     OutOfAttempts,
@@ -215,8 +216,8 @@ impl Error {
         self.0.is_not_set_up
     }
 
-    /// Records that this error may pass, although its kind looks final. A call that outlasts an outage then outlasts
-    /// this error too.
+    /// Records that this error may be transient, although its kind is usually permanent. A call that retries during an
+    /// outage then also retries after this error.
     #[must_use]
     pub fn passing(mut self) -> Self {
         self.0.is_passing = true;

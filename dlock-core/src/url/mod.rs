@@ -91,8 +91,8 @@ impl StoreUrl {
         Self::parse_file(path.as_ref(), &[])
     }
 
-    /// Marks the URL for a client that only inspects and lists. Connecting then creates nothing, and needs only the
-    /// right to read. The mark is not part of the URL's text, and does not keep the client from writing.
+    /// Marks the URL for a client that only inspects and lists. Connecting then creates nothing, and needs only read
+    /// permission. The mark is not part of the URL's text, and does not keep the client from writing.
     #[must_use]
     pub fn read_only(&self) -> Self {
         let mut url = self.clone();

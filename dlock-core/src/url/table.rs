@@ -28,7 +28,7 @@ pub struct StoreTable {
 pub enum PathKind {
     /// A file or a folder on the client's machine.
     File,
-    /// A name that the user is free to choose, so that a slip in it selects other locks.
+    /// A name that the user is free to choose, so that a typo in it selects other locks.
     Folder,
     /// Something that must exist, such as a database.
     Existing,
@@ -50,9 +50,9 @@ pub enum Property {
     PasswordIsKey,
     /// The scheme may end with another language's driver, as in `scheme+driver://`. dlock ignores that part.
     DriverInScheme,
-    /// A URL may list several hosts. dlock refuses a path after each of them.
+    /// A URL may list several hosts. dlock rejects a path after each of them.
     HostList,
-    /// `//a` and `/a` are different paths. dlock refuses the first.
+    /// `//a` and `/a` are different paths. dlock rejects the first.
     KeepsDoubledSlash,
 }
 
@@ -84,7 +84,7 @@ impl StoreTable {
         Self { scheme_aliases, ..self }
     }
 
-    /// Sets the parameters. A registry refuses all others.
+    /// Sets the parameters. A registry rejects all others.
     pub const fn parameters(self, parameters: &'static [Parameter]) -> Self {
         Self { parameters, ..self }
     }
@@ -147,7 +147,7 @@ pub(crate) enum Value {
 }
 
 impl Parameter {
-    /// The authorities of `TlsOptions::from_url`.
+    /// The CA certificates of `TlsOptions::from_url`.
     pub const CA: Self = Self::file("ca", "A PEM file with the authorities to trust.");
     /// The certificate of `TlsOptions::from_url`.
     pub const CERT: Self = Self::file("cert", "A PEM file with the client's certificate.");

@@ -31,7 +31,7 @@ pub(crate) fn is_file_name(text: &str) -> bool {
         && !text.split(|c: char| !c.is_alphanumeric()).any(is_random)
 }
 
-/// Names a file in a message, as in "the ca file /etc/ca.pem". The name is left out if it may be a secret that the user
+/// Names a file in a message, as in "the ca file /etc/ca.pem". The name is omitted if it may be a secret that the user
 /// gave in its place.
 pub fn describe(what: &str, path: impl AsRef<Path>) -> String {
     let path = path.as_ref();

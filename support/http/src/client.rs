@@ -51,8 +51,8 @@ impl HttpClient {
     /// Like [`new`](Self::new), but with the TLS settings of a URL.
     ///
     /// # Errors
-    /// [`InvalidConfig`](dlock_core::ErrorKind::InvalidConfig) if no authority is given and the operating system has
-    /// none.
+    /// [`InvalidConfig`](dlock_core::ErrorKind::InvalidConfig) if no CA certificate is given and the operating system
+    /// has none.
     pub fn with_options(tls: Option<&TlsOptions>) -> Result<Self> {
         let tls = TlsSettings::new(tls)?;
         let proxy = Proxy::default();

@@ -110,8 +110,7 @@ impl<T> Fetched<T> {
 }
 
 impl<T: Clone + Send + Sync + 'static> CredentialCache<T> {
-    /// Creates an empty cache. `fetch` must not block. It reports a failure that may pass as
-    /// [`ErrorKind::Unavailable`].
+    /// Creates an empty cache. `fetch` must not block. It reports a transient failure as [`ErrorKind::Unavailable`].
     pub fn new<F>(clock: Clock, fetch: impl Fn(Fetch) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<Fetched<T>>> + Send + 'static,

@@ -6,7 +6,8 @@ use std::collections::HashMap;
 use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
-/// The pauses that a service has asked for. Each pause applies to one *target*, such as the path of a lock.
+/// The retry delays (*pauses*) that a service has asked for. Each pause applies to one *target*, such as the path of a
+/// lock.
 #[derive(Debug, Default)]
 pub struct Pauses {
     clock: Clock,
@@ -45,7 +46,7 @@ impl Pauses {
         }
     }
 
-    /// Whether all pauses end early enough for another request that needs its answer by `answer_by`.
+    /// Whether all pauses end early enough for another request that needs its response by `answer_by`.
     pub fn end_in_time(&self, answer_by: Moment) -> bool {
         self.last_end() < self.last_try(answer_by)
     }

@@ -18,8 +18,8 @@ use std::time::Duration;
 /// a minute.
 const IDLE: Duration = Duration::from_secs(50);
 
-/// Creates a client that follows the proxy variables, and also trusts the authorities in `AWS_CA_BUNDLE`. Without
-/// `needs_tls`, the client works on a machine that has no trusted authorities.
+/// Creates a client that follows the proxy variables, and also trusts the CA certificates in `AWS_CA_BUNDLE`. Without
+/// `needs_tls`, the client works on a machine that has no trusted CA certificates.
 ///
 /// # Errors
 /// [`InvalidConfig`](dlock_core::ErrorKind::InvalidConfig) if the file in `AWS_CA_BUNDLE` has no certificate.

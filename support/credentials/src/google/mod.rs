@@ -16,7 +16,7 @@ impl CredentialsFile {
     /// Keeps a token fresh with Google's library, for a file that is not the key of a service account.
     ///
     /// # Errors
-    /// [`InvalidConfig`](ErrorKind::InvalidConfig) if the library refuses the file, or without the feature `google`.
+    /// [`InvalidConfig`](ErrorKind::InvalidConfig) if the library rejects the file, or without the feature `google`.
     pub fn into_tokens(self) -> Result<CredentialCache<String>> {
         #[cfg(feature = "google")]
         return login::tokens(self);
