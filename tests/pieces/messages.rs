@@ -1,8 +1,9 @@
 //! In every store, an error leads with its cause, says where an outage is, and stays short.
 
 use dlock_fixtures::{PATIENT, Store, with_parameters};
+use dlocks::backend::{Driver, PathKind, StoreTable};
 use dlocks::blocking::connect;
-use dlocks::{Error, ErrorKind};
+use dlocks::{Error, ErrorKind, Registry};
 use std::error::Error as StdError;
 use std::time::Duration;
 
@@ -84,6 +85,15 @@ fn outage_names_the_failed_store_of_a_move_but_no_doubtful_host() {
         let error = locks.inspect("a").unwrap_err();
         assert!(error.is_retryable() && !error.chain().contains(&server.port().to_string()), "{error:?}");
     }
+}
+
+#[tokio::test]
+async fn outage_names_the_default_port() {
+    static TABLE: StoreTable = StoreTable::new("test", &["test"], PathKind::Folder).ports(&[("test", 1234)]);
+    let silent = Driver::from_table(&TABLE, |_| Box::pin(std::future::pending()));
+    let locks = Registry::new().with(silent).connect("test://a,b:5?lazy=true&op_timeout=100ms").await.unwrap();
+    let error = locks.inspect("a").await.unwrap_err();
+    assert!(error.message().contains("(store: a:1234,b:5)"), "{error}");
 }
 
 #[test]

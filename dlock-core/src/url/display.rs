@@ -6,7 +6,7 @@ use super::clean::is_name;
 use super::table::{PathKind, Property, Value};
 use crate::types::location::Location;
 use crate::user_input::files::is_file_name;
-use crate::{Error, ErrorKind, StoreUrl};
+use crate::{Error, ErrorKind, Host, StoreUrl};
 use std::fmt;
 
 const HIDDEN: &str = "***";
@@ -115,7 +115,15 @@ impl StoreUrl {
             if store.spelling.doubt.is_some() {
                 return Location::Doubtful;
             }
-            hosts.extend(endpoint.as_ref().unwrap_or(store).hosts.iter().map(ToString::to_string));
+            let server = endpoint.as_ref().unwrap_or(store);
+            // If a store has several usual ports, only its backend knows which one applies.
+            let default_port = match server.spelling.table.map(|table| table.ports) {
+                Some(&[(scheme, port)]) if scheme == server.scheme => Some(port),
+                _ => None,
+            };
+            for host in &server.hosts {
+                hosts.push(Host { port: host.port.or(default_port), ..host.clone() }.to_string());
+            }
         }
         if hosts.is_empty() { Location::Unknown } else { Location::Hosts(hosts.join(",").into()) }
     }
