@@ -158,6 +158,20 @@ impl Lock {
     /// A replica that calls just after the release runs `body` again. For work that must happen only once, use a
     /// [job](crate::Locks::job).
     ///
+    /// ```
+    /// # use dlock_core as dlocks;
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
+    /// match locks.lock("invoices/42").try_run_fallible(add_line).await? {
+    ///     Some(total) => println!("the new total is {total}"),
+    ///     None => println!("somebody else is editing the invoice; try again later"),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// # async fn add_line(_: dlocks::Held) -> dlocks::Result<u32> { Ok(7) }
+    /// ```
+    ///
     /// # Cancel safety
     /// The same as for [`run`](Self::run).
     ///

@@ -307,7 +307,8 @@ impl Lock {
     ///
     /// # Cancel safety
     /// Cancel-safe: a dropped future leaves no lock behind, and sends no further request. If a future is kept but
-    /// no longer polled, the client releases its lock after a second, and the next poll asks again.
+    /// no longer polled, its lock blocks other callers for one TTL (at least a second). The client then releases the
+    /// lock, and the next poll asks again.
     ///
     /// # Errors
     /// The same errors as [`acquire`](Lock::acquire), except `TimedOut`. A silent store fails it after one
@@ -328,6 +329,29 @@ impl Lock {
     /// # Ok(())
     /// # }
     /// # async fn add_up(_: dlock_core::FencingToken) -> u32 { 7 }
+    /// ```
+    ///
+    /// Dropping `body` does not stop a thread or a task that it has started. So if `body` awaits `spawn_blocking` and
+    /// the call is cancelled, as when an HTTP client disconnects, the lock is released while the thread keeps working.
+    /// For such work, move a guard into the closure instead:
+    ///
+    /// ```
+    /// # use dlock_core as dlocks;
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
+    /// let guard = locks.lock("invoices/42").acquire().await?;
+    /// let render = move || -> dlocks::Result<()> {
+    ///     for page in 0..10 {
+    ///         guard.check()?; // stops the work if the lock is lost
+    ///         render_page(page);
+    ///     }
+    ///     Ok(()) // drops the guard, which releases the lock
+    /// };
+    /// tokio::task::spawn_blocking(render).await??;
+    /// # Ok(())
+    /// # }
+    /// # fn render_page(_: u32) {}
     /// ```
     ///
     /// # Cancel safety

@@ -16,6 +16,9 @@ impl Held {
     /// Whether this leader's work should finish its batch and return: see
     /// [`Candidate::resign_within`](crate::Candidate::resign_within). The lock is still held meanwhile. Always
     /// `false` for other locks.
+    ///
+    /// This does not report a lost lock. A loop in a separate thread or task is not dropped with the work, so it must
+    /// also call [`check`](Self::check).
     pub fn is_resigning(&self) -> bool {
         locked(&self.0.purpose).resigning.as_ref().is_some_and(CancellationToken::is_cancelled)
     }
@@ -31,6 +34,9 @@ impl Held {
     /// Whether the work of a spawned job should save its progress and return an error: see
     /// [`SpawnedJob::stop`](crate::SpawnedJob::stop). The lock is still held meanwhile. For a leader, this is
     /// [`is_resigning`](Self::is_resigning). Always `false` for other locks.
+    ///
+    /// This does not report a lost lock. A loop in a separate thread or task is not dropped with the work, so it must
+    /// also call [`check`](Self::check).
     pub fn is_stopping(&self) -> bool {
         self.stop_token().is_cancelled()
     }

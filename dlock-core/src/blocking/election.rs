@@ -59,7 +59,26 @@ impl Election {
     /// Campaigns, runs `body`, and resigns. If the lease was lost before `body` returned, the candidate campaigns
     /// again.
     ///
-    /// Nothing can stop `body`, so it must return as soon as [`Held::is_valid`] is `false`.
+    /// Nothing can stop `body`, so it must return as soon as [`Held::is_valid`] is `false`. To lead in the background,
+    /// call this method in a thread:
+    ///
+    /// ```
+    /// # use std::sync::atomic::{AtomicBool, Ordering};
+    /// # let locks = dlock_core::blocking::Locks::new(dlock_core::memory::Memory::new())?;
+    /// static IS_SHUTTING_DOWN: AtomicBool = AtomicBool::new(false);
+    ///
+    /// let election = locks.election("scheduler");
+    /// let candidate = std::thread::spawn(move || {
+    ///     election.run("10.0.0.7:8080", |held| {
+    ///         while held.is_valid() && !IS_SHUTTING_DOWN.load(Ordering::Relaxed) {
+    ///             process_batch(); // may block
+    ///         }
+    ///     })
+    /// });
+    /// # candidate.join().unwrap()?;
+    /// # fn process_batch() { IS_SHUTTING_DOWN.store(true, Ordering::Relaxed) }
+    /// # Ok::<(), dlock_core::Error>(())
+    /// ```
     ///
     /// # Errors
     /// The same errors as [`crate::Election::campaign`].

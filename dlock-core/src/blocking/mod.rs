@@ -1,8 +1,8 @@
 //! Locks for programs without an async runtime.
 //!
 //! A blocking client runs on a thread of its own, which renews its locks whatever the program's threads do. The types
-//! have the same methods as the async ones, except for a candidate in the background. For that, use
-//! [`Locks::as_async`].
+//! have the same methods as the async ones, except for a candidate in the background. For that, call [`Election::run`]
+//! in a thread.
 //!
 //! ```
 //! # use dlock_core as dlocks;
@@ -167,6 +167,10 @@ impl Locks {
     }
 
     /// The same client, for the async parts of a program.
+    ///
+    /// If you spawn a candidate or a job through it outside a tokio runtime, the work runs on the client's only thread.
+    /// Such work must not block, or the client's locks expire and its calls hang. For blocking work, use
+    /// [`Job::spawn`], or [`Election::run`] in a thread.
     pub fn as_async(&self) -> &crate::Locks {
         &self.0
     }

@@ -138,17 +138,48 @@ impl Job {
     /// A job remembers the last this many ids that have succeeded. An older id runs again.
     pub const REMEMBERED_IDS: usize = ledger::REMEMBERED_IDS;
 
-    /// Makes the work due at these times: those of a cron schedule, or the beginnings of another [`Period`]. Use it
-    /// with [`spawn`](Self::spawn). The work finds its time in [`Held::scheduled_at`].
+    /// Runs the job at the times of a cron expression, or at the start of each [`Period`]. Use it with
+    /// [`spawn`](Self::spawn). Your function can read its scheduled time from [`Held::scheduled_at`]. Cron expressions
+    /// need the cargo feature `calendar`, which `dlocks` enables by default.
     ///
-    /// - A time is due only if the job had this schedule then, so a new job waits for its first time. If no replica was
-    ///   running at the last time, that time is made up for.
-    /// - A changed schedule repeats nothing: a success under the old one counts for the nearest time of the new one,
-    ///   unless that is over half of the old period later. If the change drops a time, the work runs at that time once
-    ///   more, or the time is reported as missed.
-    /// - Runs from [`once_per`](Self::once_per) or `dlock run` count too, so a fleet can switch one machine at a time.
+    /// ```
+    /// # use dlock_core as dlocks;
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
+    /// # #[cfg(feature = "calendar")] {
+    /// let nightly = "0 3 * * *".parse::<dlocks::Period>()?.in_time_zone("Europe/Berlin")?;
+    /// let report = locks.job("report").schedule(nightly).spawn(send_report)?;
+    /// // At shutdown:
+    /// report.stop().await?;
+    /// # }
+    /// # Ok(())
+    /// # }
+    /// # async fn send_report(_: dlocks::Held) -> dlocks::Result<()> { Ok(()) }
+    /// ```
     ///
-    /// A call of [`run`](Self::run) or [`begin`](Self::begin) counts for the last scheduled time, as with `once_per`.
+    /// A new job waits for its first scheduled time, because times that predate the schedule are ignored. If no replica
+    /// was running at the most recent scheduled time, the job catches up on that run when one starts.
+    ///
+    /// The job shares its history with [`once_per`](Self::once_per) and `dlock run`, so you can migrate from those one
+    /// machine at a time. Calling [`run`](Self::run) or [`begin`](Self::begin) yourself works as with `once_per`: the
+    /// call belongs to the most recent scheduled time, and skips the work if that run has succeeded.
+    ///
+    /// # Changing the schedule
+    ///
+    /// You can change the schedule one machine at a time. These rules also apply to a rollback:
+    ///
+    /// - **Work is not repeated.** A success under the old schedule stands in for the nearest run of the new one,
+    ///   unless that run is scheduled more than half of the old period later (twelve hours for a daily job). For
+    ///   example, if you move a daily job from 03:00 to 04:00 and deploy at 03:30, it next runs tomorrow. If two new
+    ///   runs are equally near, the success stands in for both. A run that started late also stands in for the new runs
+    ///   that were scheduled before its start.
+    /// - **The next run of the old schedule is not skipped.** The nearest new run takes its place. If that scheduled
+    ///   time has passed without a success, the job either runs once more at the old time or reports the run as missed.
+    ///   For example, if you move the job from 04:00 to 03:00 and deploy at 03:30, it runs today at 04:00.
+    /// - **A change does not catch up** on a run that was scheduled during a pause, has no attempts left, or predates
+    ///   the job. With `once_per`, however, a change after the attempts were exhausted starts the job immediately,
+    ///   because the current period has no success.
     pub fn schedule(mut self, times: impl Into<Period>) -> Self {
         self.schedule = Some(times.into().for_schedule());
         self
@@ -244,6 +275,21 @@ impl Job {
     ///
     /// If a success can't be recorded, the client logs a warning, and the caller still gets the output. To get an error
     /// instead, use [`begin`](Self::begin).
+    ///
+    /// ```
+    /// # use dlock_core as dlocks;
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
+    /// let day = std::time::Duration::from_secs(24 * 3_600);
+    /// match locks.job("report").once_per(day).run(send_report).await? {
+    ///     dlocks::JobOutcome::Ran(()) => println!("this replica has sent the report"),
+    ///     _ => println!("another run has sent it, or is sending it"),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// # async fn send_report(_: dlocks::Held) -> dlocks::Result<()> { Ok(()) }
+    /// ```
     ///
     /// # Cancel safety
     /// If the future is dropped, `body` is dropped as well, and the run is recorded as cancelled.

@@ -25,7 +25,9 @@ impl Job {
     ///   check that the store still knows its schedule.
     ///
     /// If the lock is lost, the future of `work` is dropped. A job with an id ends when the id is done. The task runs
-    /// on the caller's tokio runtime, or else on the client's. Dropping the handle does not stop it.
+    /// on the caller's tokio runtime, or else on the client's. Dropping the handle does not stop it. `work` must not
+    /// block its thread, or the client can't renew its locks. For blocking work, use
+    /// [`blocking::Job::spawn`](crate::blocking::Job::spawn).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

@@ -30,7 +30,8 @@ impl Election {
     /// Each term calls `work`. If it panics, or returns without having seen a loss, the candidate resigns for good,
     /// with a warning. So a leader without work passes `|_| std::future::pending()`, and work that can fail belongs
     /// in [`spawn_fallible`](Self::spawn_fallible). The task runs on the caller's tokio runtime, or else on the
-    /// client's.
+    /// client's. So `work` must not block its thread, or the client can't renew its locks. For blocking work, use
+    /// [`blocking::Election::run`](crate::blocking::Election::run).
     ///
     /// An error of [`campaign`](Self::campaign) ends the candidate, with one exception. On a
     /// [lazy](crate::Config::lazy) client whose credentials come from a file or a provider, the candidate logs
@@ -64,8 +65,9 @@ impl Election {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), dlock_core::Error> {
     /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
-    /// async fn lead(held: dlocks::Held) -> std::io::Result<()> {
+    /// async fn lead(held: dlocks::Held) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     ///     while !held.is_resigning() {
+    ///         held.check()?; // is_resigning does not report a lost lock
     ///         process_batch().await?;
     ///     }
     ///     Ok(())
