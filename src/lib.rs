@@ -33,15 +33,15 @@
 //! | let callers take turns | [`Locks::lock`], then [`Lock::run_fallible`] | [take a lock](manual::take_a_lock) |
 //! | run scheduled work on one of several replicas | [`Locks::job`], then [`Job::schedule`] and [`Job::spawn`] | [run a job](manual::run_a_job) |
 //! | keep one replica in charge | [`Locks::election`], then [`Election::spawn_fallible`] | [elect a leader](manual::elect_a_leader) |
-//! | let a few callers in at once | [`Lock::permits`], [`Lock::shared`] or [`Locks::any`] | [limit concurrency](manual::limit_concurrency) |
-//! | refuse the late write of a former holder | [`Held::token`] and [`fence`] | [protect data](manual::protect_data) |
+//! | let a few callers in at the same time | [`Lock::permits`], [`Lock::shared`] or [`Locks::any`] | [limit concurrency](manual::limit_concurrency) |
+//! | reject the late write of a former holder | [`Held::token`] and [`fence`] | [protect data](manual::protect_data) |
 //! | hand a held lock to another process | [`LockGuard::into_ticket`] | [run a pipeline](manual::run_a_pipeline) |
 //! | let operators choose the store | [`Config`], then [`connect_with`] | [configure the store](manual::configure_the_store) |
 //! | test without a server | `memory:` and [`Clock::manual`] | [test your code](manual::test_your_code) |
 //! | get traces, logs and metrics | `tracing`, and the feature `metrics` | [monitor](manual::monitor) |
 //! | switch from another library | both locks, for one rollout | [replace your lock](manual::replace_your_lock) |
 //! | change the store while clients run | [`StoreMove`] | [change the store](manual::change_the_store) |
-//! | hold several locks at once | [`Locks::all`], or [`Locks::scope`] for nested locks | |
+//! | hold several locks together | [`Locks::all`], or [`Locks::scope`] for nested locks | |
 //! | work without an async runtime | [`blocking`] | |
 //!
 //! # In a service

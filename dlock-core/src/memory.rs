@@ -62,8 +62,8 @@ impl RecordBackend<MemoryStore> {
         Self::with_store(self.store().clone())
     }
 
-    /// Takes a lock from all its holders, which notice it at once. `key` includes the client's prefix. Returns `false`
-    /// if the lock was not held.
+    /// Takes a lock from all its holders, which notice it immediately. `key` includes the client's prefix. Returns
+    /// `false` if the lock was not held.
     pub fn lose(&self, key: &str) -> bool {
         let MemoryStore { clock, table, notifier } = self.store();
         let Ok(key) = LockKey::new(key) else { return false };

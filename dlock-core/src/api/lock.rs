@@ -27,8 +27,8 @@ use std::time::Duration;
 pub struct Lock(pub(crate) LockOptions);
 
 impl Lock {
-    /// Makes this a shared lock. Many callers can hold a shared lock at once, but never together with an exclusive
-    /// holder.
+    /// Makes this a shared lock. Many callers can hold a shared lock at the same time, but never together with an
+    /// exclusive holder.
     ///
     /// All stores except Redis, etcd, ZooKeeper and Consul keep at most 512 holders of one lock. One more gets
     /// [`Unsupported`](crate::ErrorKind::Unsupported).
@@ -52,8 +52,8 @@ impl Lock {
     /// Makes this a permit lock, which at most `limit` callers can hold at the same time. The store's limit for
     /// [`shared`](Lock::shared) holders also applies to permits.
     ///
-    /// You can change the number while the key is busy. The smallest number among the holders and the caller counts. So
-    /// a lower number takes effect at once, and a higher one when the last holder with the old number has left.
+    /// You can change the number while the key is busy. The smallest limit among the holders and the caller applies. So
+    /// a lower number takes effect immediately, and a higher one when the last holder with the old number has left.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -108,9 +108,9 @@ impl Lock {
     /// Names the kind of this lock. Its metrics get the label `group` with this name. The name is a constant, so that
     /// the number of series stays small.
     ///
-    /// The client also learns how long each kind of lock is usually held, and warns once about a hold that lasts ten
+    /// The client also learns how long each kind of lock is usually held, and warns once about a lock that is held ten
     /// times longer. Without a group, locks are of one kind if their keys have the same
-    /// [pattern](crate::LockKey::pattern). The warning needs eight earlier releases and a hold of at least a
+    /// [pattern](crate::LockKey::pattern). The warning needs eight earlier releases and a hold time of at least a
     /// second, and never concerns a leader. A client remembers up to 1,024 kinds.
     ///
     /// Tasks pass a lock to each other only within a group, so give each key one group.
@@ -129,11 +129,12 @@ impl Lock {
         self
     }
 
-    /// Limits how long [`acquire`](Lock::acquire) waits while others hold the lock. By default, there is no limit.
-    /// [`try_acquire`](Lock::try_acquire) and [`try_run`](Lock::try_run) wait for no holder, and ignore this setting.
+    /// Sets the wait timeout: how long [`acquire`](Lock::acquire) waits while others hold the lock. By default, it
+    /// waits indefinitely. [`try_acquire`](Lock::try_acquire) and [`try_run`](Lock::try_run) never wait for a holder,
+    /// and ignore this setting.
     ///
-    /// A limit of zero means one attempt, which may take up to `op_timeout`. With any other limit, the store has at
-    /// least 250 ms for its first answer, so that a slow link is not taken for an outage.
+    /// A timeout of zero means a single attempt, which may take up to `op_timeout`. With any other timeout, the store
+    /// has at least 250 ms for its first response, so that high latency is not mistaken for an outage.
     ///
     /// ```
     /// # use dlock_core as dlocks;
@@ -194,10 +195,10 @@ impl Lock {
     /// already waiting during a short job. On etcd and Consul, the clients' wall clocks decide when the time is
     /// over, so a clock that is ahead ends it early. Consul with `consul_lock=true` does not support this setting.
     ///
-    /// If the store is away when the job ends, the client keeps trying until the lease ends. It then logs a warning,
-    /// and `release` fails. [`run`](Lock::run) still returns the job's output.
+    /// If the store is unreachable when the job ends, the client keeps trying until the lease ends. It then logs a
+    /// warning, and `release` fails. [`run`](Lock::run) still returns the job's output.
     ///
-    /// The lock must be exclusive, and the time at most a day. ZooKeeper, and Consul with `consul_lock=true`, answer
+    /// The lock must be exclusive, and the time at most a day. ZooKeeper, and Consul with `consul_lock=true`, return
     /// [`Unsupported`](crate::ErrorKind::Unsupported).
     ///
     /// ```
@@ -250,14 +251,14 @@ impl Lock {
     /// # Errors
     /// - [`TimedOut`](crate::ErrorKind::TimedOut): the call did not get the lock within
     ///   [`wait_at_most`](Lock::wait_at_most). [`Error::lock_info`](crate::Error::lock_info) shows who holds the lock.
-    /// - [`Unavailable`](crate::ErrorKind::Unavailable): the store has failed for `op_timeout`. If the store is silent,
-    ///   the call takes twice that time, because it tries once more. If the call already has an entry in the store's
-    ///   queue, the time limit is [`LocksBuilder::outage`](crate::LocksBuilder::outage) instead.
+    /// - [`Unavailable`](crate::ErrorKind::Unavailable): the store has failed for `op_timeout`. If the store does not
+    ///   respond at all, the call takes twice that time, because it tries once more. If the call already has an entry
+    ///   in the store's queue, the timeout is [`LocksBuilder::outage`](crate::LocksBuilder::outage) instead.
     /// - [`InvalidKey`](crate::ErrorKind::InvalidKey), [`InvalidConfig`](crate::ErrorKind::InvalidConfig) and
     ///   [`Unsupported`](crate::ErrorKind::Unsupported): the key or a setting is invalid, or the store does not support
     ///   a setting.
-    /// - [`Unauthorized`](crate::ErrorKind::Unauthorized): the store has refused the call. If it has served this client
-    ///   before, the call first tries again for three seconds.
+    /// - [`Unauthorized`](crate::ErrorKind::Unauthorized): the store has rejected the call. If it has served this
+    ///   client before, the call first tries again for three seconds.
     /// - [`Corrupt`](crate::ErrorKind::Corrupt) and [`Closed`](crate::ErrorKind::Closed): see
     ///   [`ErrorKind`](crate::ErrorKind).
     pub fn acquire(&self) -> Acquire {
@@ -290,8 +291,8 @@ impl Lock {
     /// # }
     /// ```
     ///
-    /// A client limits its requests in flight. In a burst or an overload, the call waits for its place for as long as
-    /// the store answers other calls. So in a request handler, put a timeout around it:
+    /// A client limits its concurrent requests. In a burst or an overload, the call is queued locally for as long as
+    /// the store responds to other calls. So in a request handler, put a timeout around it:
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -311,8 +312,8 @@ impl Lock {
     /// lock, and the next poll asks again.
     ///
     /// # Errors
-    /// The same errors as [`acquire`](Lock::acquire), except `TimedOut`. A silent store fails it after one
-    /// `op_timeout`.
+    /// The same errors as [`acquire`](Lock::acquire), except `TimedOut`. If the store does not respond, the call fails
+    /// after one `op_timeout`.
     pub fn try_acquire(&self) -> TryAcquire {
         acquire::try_acquire(&self.0)
     }
@@ -360,7 +361,7 @@ impl Lock {
     /// # Errors
     /// The same errors as [`acquire`](Lock::acquire), and [`LeaseLost`](crate::ErrorKind::LeaseLost) if the lock was
     /// lost before `body` finished. After a `LeaseLost` error, `body` may have done only part of its work. A lease
-    /// that expires after the end of `body` is no loss.
+    /// that expires after the end of `body` does not count as lost.
     pub fn run<F, Fut, T>(&self, body: F) -> impl Future<Output = Result<T>> + use<F, Fut, T>
     where
         F: FnOnce(Held) -> Fut,

@@ -109,7 +109,7 @@ impl AllLocks {
     }
 }
 
-/// Holds several locks: see [`crate::AllGuard`]. Dropping the guard releases them, and waits for the store's answer.
+/// Holds several locks: see [`crate::AllGuard`]. Dropping the guard releases them, and waits for the store's response.
 #[derive(Debug)]
 #[must_use = "dropping the guard releases the locks"]
 #[non_exhaustive]

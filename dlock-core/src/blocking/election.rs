@@ -130,7 +130,7 @@ impl fmt::Debug for Changes {
     }
 }
 
-/// The term of a leader. Dropping this value resigns, and waits for the store's answer.
+/// The term of a leader. Dropping this value resigns, and waits for the store's response.
 #[derive(Debug)]
 #[must_use = "dropping this value resigns"]
 #[non_exhaustive]

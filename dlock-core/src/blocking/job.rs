@@ -141,7 +141,7 @@ impl Job {
         Ok(SpawnedJob { job: spawn_uninterrupted(&self.0, on_thread)?, runtime: self.0.locks.runtime().clone() })
     }
 
-    /// Returns the run because of which a call would now skip the work.
+    /// Returns the successful run that would make a call skip the work now.
     ///
     /// # Errors
     /// The same errors as [`crate::Job::done`].
@@ -159,7 +159,7 @@ impl Job {
         block_on(self.0.locks.runtime(), async move { job.history().await })
     }
 
-    /// Lets no run begin on any machine: see [`crate::Job::pause`].
+    /// Pauses the job on all machines: see [`crate::Job::pause`].
     ///
     /// # Errors
     /// The same errors as [`crate::Job::pause`].
@@ -178,7 +178,7 @@ impl Job {
         block_on(self.0.locks.runtime(), async move { job.resume().await })
     }
 
-    /// Gives new attempts to work that has no success. Returns `false` if there is none.
+    /// Resets the attempts of work that has not succeeded. Returns `false` if there is none.
     ///
     /// # Errors
     /// The same errors as [`crate::Job::retry`].
@@ -187,7 +187,7 @@ impl Job {
         block_on(self.0.locks.runtime(), async move { job.retry().await })
     }
 
-    /// Forgets all runs. Returns `false` if there were none.
+    /// Deletes the job's run history. Returns `false` if the store has no such job.
     ///
     /// # Errors
     /// The same errors as [`crate::Job::forget`].
@@ -198,7 +198,7 @@ impl Job {
 }
 
 /// A run that has begun: see [`crate::JobGuard`]. Dropping this value records the run as cancelled, and waits for the
-/// store's answer.
+/// store's response.
 #[derive(Debug)]
 #[must_use = "call `succeed` or `fail`; dropping the guard cancels the run"]
 #[non_exhaustive]
@@ -263,7 +263,7 @@ pub struct SpawnedJob {
 }
 
 impl SpawnedJob {
-    /// Lets the present run finish and records it, and starts no further run on this replica. The work itself must not
+    /// Lets the current run finish and records it, and starts no further run on this replica. The work itself must not
     /// call it.
     ///
     /// # Errors

@@ -307,7 +307,7 @@ impl IntoLock for Lock {
 }
 
 /// Holds a lock: see [`crate::LockGuard`]. Dropping the guard releases the lock, and waits up to `op_timeout` for the
-/// store's answer.
+/// store's response.
 #[must_use = "dropping the guard releases the lock"]
 pub struct LockGuard {
     held: Held,

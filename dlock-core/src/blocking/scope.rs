@@ -70,7 +70,7 @@ impl Scope {
     }
 }
 
-/// One use of a lock within a [`Scope`]. Dropping the last guard releases the lock, and waits for the store's answer.
+/// One use of a lock within a [`Scope`]. Dropping the last guard releases the lock, and waits for the store's response.
 #[derive(Debug)]
 #[must_use = "dropping the last guard releases the lock"]
 #[non_exhaustive]

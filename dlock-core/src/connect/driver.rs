@@ -124,7 +124,7 @@ impl Driver {
         self
     }
 
-    /// Refuses other clients' parameters that the driver can't honour. Each pair is a name, and advice that ends with
+    /// Rejects other clients' parameters that the driver can't honour. Each pair is a name, and advice that ends with
     /// what to do.
     #[must_use]
     pub fn with_refused(mut self, refused: &[(&'static str, &'static str)]) -> Self {
@@ -132,7 +132,7 @@ impl Driver {
         self
     }
 
-    /// Makes [`translate`](Self::translate) refuse these parameters, unless the URL comes from a
+    /// Makes [`translate`](Self::translate) reject these parameters, unless the URL comes from a
     /// [`Registry`](crate::Registry).
     ///
     /// A backend's own `connect` function usually ignores unknown parameters. If a later version of it obeyed a
@@ -145,7 +145,7 @@ impl Driver {
 
     /// Declares that the scheme `secure` is `plain` with TLS, and that its default port is `port`.
     ///
-    /// The driver then accepts other clients' names for `ca`, `cert`, `key` and `domain`, and refuses every TLS setting
+    /// The driver then accepts other clients' names for `ca`, `cert`, `key` and `domain`, and rejects every TLS setting
     /// that would have no effect. If a connection fails because the URL has the wrong one of the two schemes, the
     /// error says so.
     #[must_use]
@@ -168,7 +168,7 @@ impl Driver {
     /// parameter that should select the locks, but has no effect without a registry.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the driver refuses a parameter, or if two parts of the URL
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the driver rejects a parameter, or if two parts of the URL
     /// disagree.
     pub fn translate(&self, url: &StoreUrl) -> Result<StoreUrl> {
         if url.stores.is_some() || url.param(TOKEN_OFFSET).is_some() {

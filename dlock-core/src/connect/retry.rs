@@ -4,10 +4,10 @@ use crate::flow::retry::{Retry, Stake};
 use crate::{Clock, Error, Moment, Result};
 
 /// Repeats `attempt` after an [`Unavailable`](crate::ErrorKind::Unavailable) error. If `is_temporary` holds for the
-/// error, for example because the cluster is electing a leader, the attempts go on until shortly before `answer_by`.
+/// error, for example because the cluster is electing a leader, the attempts continue until shortly before `answer_by`.
 /// Otherwise, there are three attempts.
 ///
-/// `attempt` must be safe to repeat, and needs its own time limit.
+/// `attempt` must be safe to repeat, and needs its own timeout.
 ///
 /// # Cancel safety
 /// Cancel-safe if `attempt` is.

@@ -77,7 +77,7 @@ pub fn crontab_line(mut job: Job, options: LineOptions) -> Job {
     job
 }
 
-/// The present time, if a replica that was spawned at `since` would start it or stand by for it, and its last run has
+/// The current time, if a replica that was spawned at `since` would start it or stand by for it, and its last run has
 /// not failed.
 pub async fn open_time(job: &Job, since: SystemTime) -> Result<Option<OpenTime>> {
     let call = job.spawned_call(job.replica(millis_at(since)))?;

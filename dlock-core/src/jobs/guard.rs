@@ -202,9 +202,9 @@ impl JobGuard {
         self.held.clone()
     }
 
-    /// Records that the work is done, and releases the lock. If the store is away, the call keeps trying until the
-    /// lease ends. After that, or after a few seconds of refusals, it fails, and the client goes on trying until it
-    /// is closed.
+    /// Records that the work is done, and releases the lock. If the store is unreachable, the call keeps trying until
+    /// the lease ends. After that, or after a few seconds of rejected requests, it fails, and the client keeps retrying
+    /// until it is closed.
     ///
     /// # Cancel safety
     /// Cancel-safe: the call is completed in the background.

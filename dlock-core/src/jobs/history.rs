@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::future::ready;
 
 impl Job {
-    /// Reads the job's last runs, its next time and its pause.
+    /// Reads the job's last runs, its next scheduled time, and whether it is paused.
     ///
     /// # Cancel safety
     /// Cancel-safe.

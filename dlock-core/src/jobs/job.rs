@@ -31,7 +31,7 @@ impl Locks {
     /// that the work succeeds once per period or id, however many machines start it. With [`spawn`](Job::spawn),
     /// the job also starts itself.
     ///
-    /// A crash between the work and its record repeats the work. So does a store that loses its data.
+    /// The work runs again if the process crashes before its success is recorded, or if the store loses its data.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -135,7 +135,7 @@ impl JobOutcome<JobGuard> {
 impl Job {
     /// The maximum length of an id, in bytes.
     pub const MAX_ID_BYTES: usize = ledger::MAX_ID_BYTES;
-    /// A job remembers the last this many ids that have succeeded. An older id runs again.
+    /// How many of its most recent successful ids a job remembers. An older id runs again.
     pub const REMEMBERED_IDS: usize = ledger::REMEMBERED_IDS;
 
     /// Runs the job at the times of a cron expression, or at the start of each [`Period`]. Use it with
@@ -185,15 +185,15 @@ impl Job {
         self
     }
 
-    /// Runs the work unless it has succeeded in the present [`Period`] or in a later one. The caller's wall clock
+    /// Runs the work unless it has succeeded in the current [`Period`] or in a later one. The caller's wall clock
     /// selects the period. The work finds the period's beginning in [`Held::scheduled_at`].
     ///
     /// A success from a clock that is far ahead makes all callers skip the job. They log a warning, and the job becomes
     /// overdue until you [forget](Self::forget) it.
     ///
-    /// For work at a time of day, use [`schedule`](Self::schedule): a new job with `once_per` runs at once. With
+    /// For work at a time of day, use [`schedule`](Self::schedule): a new job with `once_per` runs immediately. With
     /// either, you can change the period one machine at a time. A caller warns if it skips the work because of a
-    /// period of another length.
+    /// success whose period had a different length.
     pub fn once_per(mut self, period: impl Into<Period>) -> Self {
         self.period = Some(period.into());
         self
@@ -215,28 +215,29 @@ impl Job {
         self
     }
 
-    /// Waits while the job runs elsewhere, and takes over if that run does not succeed. The call outlasts an outage of
-    /// the store for the time in [`outage`](crate::LocksBuilder::outage).
+    /// Waits while the job runs elsewhere, and takes over if that run does not succeed. During an outage, the call
+    /// retries for the time in [`outage`](crate::LocksBuilder::outage).
     pub fn wait(mut self) -> Self {
         self.waits = true;
         self
     }
 
     /// Like [`wait`](Self::wait), but fails with [`TimedOut`](ErrorKind::TimedOut) after this time. Until then, the
-    /// call also outlasts outages of the store.
+    /// call also retries during an outage.
     pub fn wait_at_most(mut self, limit: Duration) -> Self {
         self.lock = self.lock.wait_at_most(limit);
         self.wait()
     }
 
-    /// Limits how often the work may start for one period or id, on all machines together. Further calls fail with
-    /// [`OutOfAttempts`](ErrorKind::OutOfAttempts). A run that has crashed or was cancelled counts, so one attempt
-    /// suits work that must not be repeated. A run does not count if its client knows that the work never started.
-    /// A start counts for every period for which its success would count, so a changed schedule brings no new
-    /// attempts.
+    /// Sets the maximum number of attempts per period or id, across all machines. Once they are exhausted, calls fail
+    /// with [`OutOfAttempts`](ErrorKind::OutOfAttempts).
     ///
-    /// Without this setting, [`spawn`](Self::spawn) counts only failures, and other calls have no limit. `u32::MAX`
-    /// means no limit.
+    /// Every start counts, even if the run crashes or is cancelled, unless its client knows that your code was never
+    /// called. So use `attempts(1)` for work that must run at most once. Changing the schedule does not reset the
+    /// count, because an attempt is charged to every period that its success would have completed.
+    ///
+    /// By default, a [spawned](Self::spawn) job counts only failed runs, and other calls have no limit. Pass `u32::MAX`
+    /// for unlimited attempts.
     pub fn attempts(mut self, limit: u32) -> Self {
         self.attempts = Some(limit);
         self
@@ -376,7 +377,7 @@ impl Job {
         }
     }
 
-    /// Returns the run because of which a call would now skip the work. It takes no lock.
+    /// Returns the successful run that would make a call skip the work now. It takes no lock.
     ///
     /// # Cancel safety
     /// Cancel-safe.

@@ -22,11 +22,11 @@ use std::time::Duration;
 /// | `15m`, `24h` | for that time, counted from the Unix epoch. Periods of 24 h begin at midnight UTC. |
 ///
 /// Schedules and the calendar need the cargo feature `calendar`, which `dlocks` has by default. They follow the local
-/// time zone or a named one. When the clocks change, a schedule behaves like cron: a fixed time that is left out comes
-/// right after the change, and one that is repeated counts once.
+/// time zone or a named one. Daylight saving changes are handled as in cron: if the clocks skip a run's fixed time, it
+/// runs right after the change, and if they repeat that time, it runs only once.
 ///
-/// A call that comes up to five seconds before a period waits for it, and counts for it. For a period of less than a
-/// minute, that lead is a twelfth of its length, or none if the period is a duration.
+/// Because timers can fire early, a call up to five seconds before a period waits for that period and belongs to it.
+/// For periods under a minute, this tolerance is a twelfth of the period, or zero if the period is a duration.
 ///
 /// ```
 /// # use dlock_core as dlocks;

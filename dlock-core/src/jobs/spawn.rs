@@ -10,19 +10,20 @@ use std::fmt::Display;
 impl Job {
     /// Runs the job in a new task whenever it is due, until the client is closed. Call it on every replica.
     ///
-    /// - With [`schedule`](Self::schedule), a new job waits for its first time. With [`once_per`](Self::once_per), it
-    ///   runs at once, because the present period has no success yet. Earlier periods are not made up for.
-    /// - Each replica tries up to half a second after the time, so that the replicas share their jobs. While one runs
-    ///   the work, the others stand by.
-    /// - After an error or a panic of `work`, all replicas pause: for 10 s, 1 min, 6 min and so on, or less in a short
-    ///   period. Then one tries again, and if possible another one. A scheduled time is given up after six failures,
-    ///   and a period or an id after three, until someone calls [`retry`](Self::retry). Each failure is logged as a
-    ///   warning.
-    /// - An interruption is no failure, unless you set [`attempts`](Self::attempts). If a run is stopped, or loses its
-    ///   process or its lock, a standby takes over as soon as the lock is free, which can take the TTL. After ten
-    ///   crashes in one period, the replicas warn and slow down.
-    /// - The task outlasts all errors of the store. From a success to the next time, it sends one request an hour, to
-    ///   check that the store still knows its schedule.
+    /// - With [`schedule`](Self::schedule), a new job waits for its first scheduled time. With
+    ///   [`once_per`](Self::once_per), it runs immediately, because the current period has no success yet. The job does
+    ///   not catch up on earlier periods.
+    /// - Each replica starts up to half a second after the scheduled time, so that jobs are spread across the replicas.
+    ///   While one runs the work, the others stand by.
+    /// - After an error or a panic of `work`, all replicas back off: for 10 s, 1 min, 6 min and so on, or less in a
+    ///   short period. Then one replica retries, preferably a different one. A scheduled run has no attempts left after
+    ///   six failures, and a period or an id after three, until someone calls [`retry`](Self::retry). Each failure is
+    ///   logged as a warning.
+    /// - An interruption does not count as a failure, unless you set [`attempts`](Self::attempts). If a run is stopped,
+    ///   or loses its process or its lock, a standby takes over as soon as the lock is free, which can take the TTL.
+    ///   After ten crashes in one period, the replicas warn and slow down.
+    /// - The task retries after every error of the store. Between a success and the next scheduled time, it sends one
+    ///   request an hour, to check that the store still knows its schedule.
     ///
     /// If the lock is lost, the future of `work` is dropped. A job with an id ends when the id is done. The task runs
     /// on the caller's tokio runtime, or else on the client's. Dropping the handle does not stop it. `work` must not
@@ -96,7 +97,7 @@ impl Job {
 pub struct SpawnedJob(Task);
 
 impl SpawnedJob {
-    /// Lets the present run finish and records it, and starts no further run on this replica. Call it before
+    /// Lets the current run finish and records it, and starts no further run on this replica. Call it before
     /// [`Locks::close`](crate::Locks::close), which cancels a run in progress.
     ///
     /// The work sees the request in [`Held::stopping`], so a long run can save its progress and return an error. That
@@ -108,7 +109,7 @@ impl SpawnedJob {
     ///
     /// # Errors
     /// The error that has ended the task earlier: [`Closed`](ErrorKind::Closed), or
-    /// [`OutOfAttempts`](ErrorKind::OutOfAttempts) if an id is given up.
+    /// [`OutOfAttempts`](ErrorKind::OutOfAttempts) if an id has no attempts left.
     pub async fn stop(&self) -> Result<()> {
         self.0.ask_to_stop();
         self.0.ended().await

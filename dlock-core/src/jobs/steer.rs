@@ -12,9 +12,9 @@ use std::time::SystemTime;
 const MAX_REASON_BYTES: usize = 200;
 
 impl Job {
-    /// Lets no run of this job begin on any machine, until [`resume`](Self::resume) or the time `until`. A run in
-    /// progress goes on; [break](crate::Locks::break_lock) its lock to stop it at its next renewal.
-    /// A second pause replaces the reason and the end of the first.
+    /// Pauses the job on all machines, so that no run starts until [`resume`](Self::resume) or the time `until`. A run
+    /// in progress continues; [break](crate::Locks::break_lock) its lock to stop it at its next renewal. A second pause
+    /// replaces the reason and the end of the first.
     ///
     /// A spawned job waits meanwhile. Other calls fail with [`Paused`](ErrorKind::Paused), unless they are
     /// [forced](Self::force) or the work is done. Clients of releases without this method ignore a pause.
@@ -43,9 +43,9 @@ impl Job {
         self.order("pause", pause).await.map(drop)
     }
 
-    /// Ends a [pause](Self::pause). Returns `false` if there was none. A spawned job does not make up for the times
-    /// that the pause has covered, or for a run that was broken during it; [`retry`](Self::retry) does. A run that
-    /// has failed by itself keeps its attempts.
+    /// Ends a [pause](Self::pause). Returns `false` if there was none. A spawned job skips the runs that were scheduled
+    /// during the pause, and a run whose lock was broken during it. To catch up, call [`retry`](Self::retry). A run
+    /// that failed on its own keeps its remaining attempts.
     ///
     /// # Cancel safety
     /// Cancel-safe: a call that has started is completed in the background.
@@ -66,9 +66,9 @@ impl Job {
         self.order("resume", resume).await
     }
 
-    /// Gives new attempts to the present period and to each id, if they have no success. With
-    /// [`once_for`](Self::once_for), only that id gets them. A spawned job notices within a minute. Returns `false`
-    /// if that would start nothing: the work is done, or the job is new, or has left its crontab.
+    /// Resets the attempts of the current period and of each id, unless it has succeeded. With
+    /// [`once_for`](Self::once_for), only that id is reset. A spawned job notices within a minute. Returns `false` if
+    /// that would start nothing: the work is done, or the job is new, or has left its crontab.
     ///
     /// # Cancel safety
     /// Cancel-safe: a call that has started is completed in the background.
@@ -90,10 +90,13 @@ impl Job {
         self.order("retry", retry).await
     }
 
-    /// Forgets all runs, so that the next call runs the work, and no alert waits for it. Returns `false` if the store
-    /// knew no such job. A run in progress goes on, but is not recorded. A pause stays.
+    /// Deletes the job's run history, so that the next call runs the work and the job is no longer reported as missed
+    /// or overdue. Returns `false` if the store has no such job.
     ///
-    /// The spawned jobs of this client notice at once, and those of other clients at their next time.
+    /// A run in progress continues, but its result is not recorded. A paused job stays paused.
+    ///
+    /// If this client has spawned the job, it sees the change immediately, and so may run the current period again.
+    /// Other clients wait for their next scheduled time. To remove a job permanently, stop all its replicas first.
     ///
     /// # Cancel safety
     /// Cancel-safe: a call that has started is completed in the background.

@@ -82,8 +82,8 @@ impl AllLocks {
         self.each(|lock| lock.label(&label))
     }
 
-    /// Limits the wait for all locks together: see [`Lock::wait_at_most`]. If the locks have limits of their own, the
-    /// shortest counts.
+    /// Limits the wait for all locks together: see [`Lock::wait_at_most`]. If the locks have their own timeouts, the
+    /// shortest applies.
     pub fn wait_at_most(self, limit: Duration) -> Self {
         self.each(|lock| lock.wait_at_most(limit))
     }

@@ -52,7 +52,7 @@ impl AnyLock {
     /// The maximum number of locks in one call. A waiting call has a queue entry for each.
     pub const MAX_LOCKS: usize = 256;
 
-    /// See [`Lock::wait_at_most`]. If the locks have limits of their own, the shortest counts.
+    /// See [`Lock::wait_at_most`]. If the locks have their own timeouts, the shortest applies.
     pub fn wait_at_most(mut self, limit: Duration) -> Self {
         self.choices = self.choices.into_iter().map(|lock| lock.wait_at_most(limit)).collect();
         self

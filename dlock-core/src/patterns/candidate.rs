@@ -27,7 +27,7 @@ enum OnFailure {
 impl Election {
     /// Does what [`run`](Self::run) does, in a new task, and returns a handle that says whether this candidate leads.
     ///
-    /// Each term calls `work`. If it panics, or returns without having seen a loss, the candidate resigns for good,
+    /// Each term calls `work`. If it panics, or returns without having seen a loss, the candidate resigns permanently,
     /// with a warning. So a leader without work passes `|_| std::future::pending()`, and work that can fail belongs
     /// in [`spawn_fallible`](Self::spawn_fallible). The task runs on the caller's tokio runtime, or else on the
     /// client's. So `work` must not block its thread, or the client can't renew its locks. For blocking work, use
@@ -58,7 +58,7 @@ impl Election {
     }
 
     /// Like [`spawn`](Self::spawn), for work that can fail. After an error or a panic, the candidate logs a warning,
-    /// resigns, pauses, and campaigns again. The pauses grow from half a second to 30 s.
+    /// resigns, backs off, and campaigns again. The backoff grows from half a second to 30 s.
     ///
     /// ```
     /// # use dlock_core as dlocks;
@@ -160,7 +160,7 @@ pub struct Candidate {
 }
 
 impl Candidate {
-    /// The present term, or `None` unless this candidate leads. It reads only the local clock, as [`Held::is_valid`]
+    /// The current term, or `None` unless this candidate leads. It reads only the local clock, as [`Held::is_valid`]
     /// does.
     pub fn held(&self) -> Option<Held> {
         match &*self.task.state.borrow() {
@@ -169,7 +169,7 @@ impl Candidate {
         }
     }
 
-    /// The fencing token of the present term, or `None` unless this candidate leads.
+    /// The fencing token of the current term, or `None` unless this candidate leads.
     pub fn token(&self) -> Option<FencingToken> {
         self.held().map(|held| held.token())
     }

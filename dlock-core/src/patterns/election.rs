@@ -87,8 +87,8 @@ impl Election {
         self
     }
 
-    /// Ends a term after this time, so that a stuck leader does not lead for ever. A leader that makes progress calls
-    /// [`Held::extend_max_hold`].
+    /// Ends a term after this time, so that a stuck leader does not lead indefinitely. A leader that makes progress
+    /// calls [`Held::extend_max_hold`].
     pub fn max_hold(mut self, limit: Duration) -> Self {
         self.lock = self.lock.max_hold(limit);
         self
@@ -106,9 +106,9 @@ impl Election {
     /// Cancel-safe: a dropped future is no longer a candidate.
     ///
     /// # Errors
-    /// The same errors as [`Lock::acquire`], except `TimedOut` and `Unavailable`. So a wrong password fails at once.
-    /// But once the store has queued or elected this candidate, it logs each error and retries, until the client is
-    /// closed. An address of more than [`Request::MAX_LABEL_BYTES`] bytes is
+    /// The same errors as [`Lock::acquire`], except `TimedOut` and `Unavailable`. So a wrong password fails
+    /// immediately. But once the store has queued or elected this candidate, it logs each error and retries, until the
+    /// client is closed. An address of more than [`Request::MAX_LABEL_BYTES`] bytes is
     /// [`InvalidConfig`](ErrorKind::InvalidConfig).
     pub fn campaign<A: Into<String>>(&self, address: A) -> impl Future<Output = Result<Leadership>> + Send + use<A> {
         self.campaign_with(address.into(), None)
@@ -161,8 +161,9 @@ impl Election {
     }
 
     /// Campaigns, and runs `body` while this candidate is the leader. If the lease is lost, `body` is dropped, and the
-    /// candidate campaigns again. So it does if `body` returns after its [`Held`] has reported the loss. Otherwise,
-    /// when `body` returns, the leader resigns, and the call returns its output, whatever the store answers.
+    /// candidate campaigns again. It also campaigns again if `body` returns after its [`Held`] has reported the loss.
+    /// Otherwise, when `body` returns, the leader resigns, and the call returns its output, even if the resignation
+    /// fails.
     ///
     /// # Cancel safety
     /// If the future is dropped, `body` is dropped as well, and the leader resigns in the background.
@@ -194,7 +195,7 @@ impl Election {
         }
     }
 
-    /// Reads who leads. The call takes no place in the queue. A leader that has crashed is reported until its lease
+    /// Reads who leads. The call does not join the queue. A leader that has crashed is reported until its lease
     /// expires.
     ///
     /// # Cancel safety
@@ -211,11 +212,11 @@ impl Election {
         }))
     }
 
-    /// Yields the present leader, and then each change. A term that is shorter than the [interval](Self::poll_every)
+    /// Yields the current leader, and then each change. A term that is shorter than the [interval](Self::poll_every)
     /// may be missed.
     ///
     /// An outage yields one error for each kind, and the leader again when it is over. The stream ends after
-    /// [`Closed`](ErrorKind::Closed). Until the store has answered once, it also ends after any other error than
+    /// [`Closed`](ErrorKind::Closed). Until the store has responded once, it also ends after any other error than
     /// [`Unavailable`](ErrorKind::Unavailable), [`Unexpected`](ErrorKind::Unexpected) and a
     /// [passing](Error::is_passing) one.
     pub fn changes(&self) -> BoxStream<'static, Result<Option<Leader>>> {

@@ -22,7 +22,7 @@ impl Locks {
     /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
     /// let scope = locks.scope();
     /// let outer = scope.acquire("account/7").await?;
-    /// let inner = scope.acquire(locks.lock("account/7").shared()).await?; // at once
+    /// let inner = scope.acquire(locks.lock("account/7").shared()).await?; // immediately
     /// inner.release().await?;
     /// assert!(outer.is_valid());
     /// outer.release().await?;
@@ -36,17 +36,18 @@ impl Locks {
 
 /// One unit of work: see [`Locks::scope`]. Clones refer to the same scope.
 ///
-/// **Its locks are reentrant.** If the scope already holds a lock, it gets that lock again at once, in the same mode or
-/// as a reader inside a writer. The second guard has the token and the settings of the first, but its own `at_least`
-/// counts too. The lock is released with the last guard. So the tasks of one scope don't exclude each other.
+/// **Its locks are reentrant.** If the scope already holds a lock, it gets that lock again immediately, in the same
+/// mode or as a reader inside a writer. The second guard has the token and the settings of the first, but its own
+/// `at_least` counts too. The lock is released with the last guard. So the tasks of one scope don't exclude each other.
 ///
 /// **Its deadlocks are found.** If scopes wait for each other in a cycle, also across processes, one of them gets
 /// [`ErrorKind::Deadlock`] after about two seconds, usually the youngest. It must then drop its guards, so that the
-/// others can go on. This covers exclusive and shared locks that scopes with the same prefix hold, but no permits.
+/// others can continue. This covers exclusive and shared locks that scopes with the same prefix hold, but no permits.
 ///
 /// A wait costs no extra request in its first second. After that, the scopes of a client read the lock together, about
-/// once a second. If another scope holds it, those that hold a lock themselves take a shared lock under `dlock-waits/`.
-/// A scope that holds nothing yet lets such a scope go first, if that one is older.
+/// once a second. If another scope holds it, each waiting scope that already holds a lock announces its wait with a
+/// shared lock under `dlock-waits/`. A scope that holds no lock yet lets such a waiter go first, if that waiter is
+/// older.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Scope(Arc<Inner>);

@@ -7,6 +7,10 @@ use std::fmt;
 use std::time::{Duration, SystemTime};
 
 /// The recorded runs of a [`Job`](crate::Job). In JSON, times are RFC 3339 timestamps.
+///
+/// The scheduled times come from the schedule that the job's replicas have stored. Each replica checks that schedule
+/// once an hour, and corrects it within about a day. Until a new schedule has had a run, [`next_at`](Self::next_at) and
+/// [`missed_at`](Self::missed_at) may still follow the old one, and so may `dlock jobs`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct JobHistory {
@@ -24,18 +28,18 @@ pub struct JobHistory {
     /// The next scheduled time, or the beginning of the next period. `None` if the store does not know it, or a pause
     /// has no end.
     ///
-    /// The store does not know a job's limit of `attempts`, and assumes that they are used up. If some are left and
+    /// The store does not know a job's limit of `attempts`, and assumes that they are exhausted. If some are left and
     /// the schedule has changed, the job may run sooner. If nobody starts that run, it does not show as missed.
     ///
-    /// A new schedule may miss a time before its first run, while the old one has missed none. This time then comes
+    /// If a new schedule misses a run before it has ever run, while the old schedule has missed none, this value comes
     /// from the old schedule, until a replica with the new one starts.
     #[serde(serialize_with = "as_rfc3339")]
     pub next_at: Option<SystemTime>,
-    /// The first scheduled time since the last run for which no run has begun, from at most a minute after that time.
-    /// Only a spawned job or one with a cron schedule can miss a time, and only while it is not paused.
+    /// The first scheduled time since the last run for which no run has begun. It appears at most a minute after that
+    /// time. Only a spawned job or one with a cron schedule can miss a run, and only while it is not paused.
     ///
-    /// A new schedule that has had no run may come from a deployment that was rolled back. So the job has missed a
-    /// time only if both the new schedule and the schedule of the last run have missed one.
+    /// A new schedule that has had no run may come from a deployment that was rolled back. So the job has missed a run
+    /// only if both the new schedule and the schedule of the last run have missed one.
     #[serde(serialize_with = "as_rfc3339")]
     pub missed_at: Option<SystemTime>,
     /// The pause that is in force.

@@ -140,15 +140,15 @@ impl LockGuard {
     /// and Consul, a lock can be handed over 256 times in a row.
     ///
     /// No client's clock can end a ticket early, but the lock may stay longer. On Consul, it may stay twice as long.
-    /// Its whole time starts again after a restart or an election in etcd or Consul, and after a reboot with
-    /// `local:`. A client that is already waiting may need five seconds to learn the ticket's time.
+    /// Its whole lifetime starts again after a restart or an election in etcd or Consul, and after a reboot with
+    /// `local:`. A client that is already waiting may need five seconds to learn the ticket's expiry time.
     ///
     /// # Cancel safety
     /// Cancel-safe: if the future is dropped, the lock is released in the background.
     ///
     /// # Errors
-    /// After each error, the lock is released. If the store is away, the client keeps trying that in the background
-    /// until `time` is over.
+    /// After each error, the lock is released. If the store is unreachable, the client keeps trying that in the
+    /// background until `time` is over.
     /// - [`LeaseLost`](ErrorKind::LeaseLost): the lock was lost before this call.
     /// - [`Unavailable`](ErrorKind::Unavailable): the store did not reply within `op_timeout`.
     /// - [`InvalidConfig`](ErrorKind::InvalidConfig): the lock is not exclusive, the time is out of range, or the
@@ -190,13 +190,13 @@ impl Locks {
     /// that still runs is told to stop, and the call takes the lock only after that.
     ///
     /// # Cancel safety
-    /// If the future is dropped, the steps may have stopped, and the ticket may be used up. The lock is then released
+    /// If the future is dropped, the steps may have stopped, and the ticket may be consumed. The lock is then released
     /// in the background.
     ///
     /// # Errors
-    /// - [`LeaseLost`](ErrorKind::LeaseLost): the ticket was already adopted, its time is over, or its lock was broken.
-    /// - [`Unavailable`](ErrorKind::Unavailable): the store did not reply within `op_timeout`. The ticket may be used
-    ///   up.
+    /// - [`LeaseLost`](ErrorKind::LeaseLost): the ticket was already adopted or has expired, or its lock was broken.
+    /// - [`Unavailable`](ErrorKind::Unavailable): the store did not reply within `op_timeout`. The ticket may be
+    ///   consumed.
     /// - [`InvalidConfig`](ErrorKind::InvalidConfig): the ticket's key lacks this client's prefix.
     pub async fn adopt(&self, ticket: &Ticket) -> Result<LockGuard> {
         self.take_over(ticket, None, "adopt").await
@@ -209,7 +209,7 @@ impl Locks {
     /// Cancel-safe: a call that has started is completed in the background.
     ///
     /// # Errors
-    /// The same errors as [`adopt`](Self::adopt), but the ticket is never used up.
+    /// The same errors as [`adopt`](Self::adopt), but the ticket is never consumed.
     pub async fn renew_ticket(&self, ticket: &Ticket, time: Duration) -> Result<()> {
         let granted = self.renew_ticket_beside_steps(ticket, time).await?;
         if granted != time {
