@@ -18,10 +18,37 @@ fn contains_secret(url: &StoreUrl) -> bool {
 }
 
 fn has_external_source(url: &StoreUrl) -> bool {
-    url.param_names().any(|name| url.value_of(name) == Some(Value::File) && !is_ca(name))
+    url.spelling.table.is_some_and(|table| (table.has_credential_provider)())
+        || url.param_names().any(|name| url.value_of(name) == Some(Value::File) && !is_ca(name))
 }
 
 /// A CA certificate authenticates the server, and not the client.
 fn is_ca(name: &str) -> bool {
     name == "ca" || TLS_ALIASES.iter().any(|(alias, own)| *own == "ca" && fold(alias) == fold(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::url::table::{PathKind, StoreTable};
+    use crate::{Driver, Registry};
+
+    #[test]
+    fn only_files_and_providers_can_change() {
+        static PLAIN: StoreTable = StoreTable::new("plain", &["plain"], PathKind::Folder);
+        static CLOUD: StoreTable = StoreTable::new("cloud", &["cloud"], PathKind::Folder).credential_provider(|| true);
+        let driver = |table| Driver::from_table(table, |_| unreachable!()).with_login().with_tls_aliases();
+        let registry = Registry::new().with(driver(&PLAIN)).with(driver(&CLOUD));
+        for (url, expected) in [
+            ("plain://app@host?password_file=/a", true),
+            ("plain://host?cert=/a&key=/b", true),
+            ("cloud://host", true),
+            ("move:plain://host|cloud://host?token_offset=1000", true),
+            ("plain://host", false),
+            ("plain://host?sslrootcert=/a", false),
+            ("plain://host?cert=/a&pwd=b", false),
+            ("cloud://id:secret@host", false),
+        ] {
+            assert_eq!(super::can_change(&registry.parse(url).unwrap()), expected, "{url}");
+        }
+    }
 }
