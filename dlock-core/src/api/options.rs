@@ -60,7 +60,7 @@ impl CheckedLock {
     /// The guard for a lease that no backend has granted.
     pub(crate) fn guard_apart(&self, lease: Arc<dyn Lease>, asked: Moment) -> Result<LockGuard> {
         let mut claim = self.queue.claim_apart(lease, &self.terms)?;
-        let too_late = |_| Error::new(ErrorKind::Unavailable, "the store took longer than the TTL to answer");
+        let too_late = |_| Error::new(ErrorKind::Unavailable, "the store took longer than the TTL to respond");
         claim.start(asked, &self.terms).map_err(too_late)?;
         Ok(LockGuard::new(claim))
     }

@@ -142,7 +142,8 @@ impl Client {
         let asked = clock.now();
         let until = if settings.wait_through_outages { asked + limit } else { asked };
         let connect = self.store.retry(Stake::Nothing, until).run(|| self.connect());
-        let too_late = || Err(Error::new(ErrorKind::Unavailable, "the client could not connect before the time limit"));
+        let too_late =
+            || Err(Error::new(ErrorKind::Unavailable, "the client could not connect within the wait timeout"));
         clock.timeout_at(asked + limit.max(machine::FIRST_ANSWER), connect).await.unwrap_or_else(too_late)
     }
 

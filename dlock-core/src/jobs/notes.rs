@@ -32,7 +32,7 @@ pub(super) enum Decision<T> {
 pub(super) fn notes_of(store: &Store) -> Result<&dyn NoteStore> {
     store.backend.notes().ok_or_else(|| {
         let advice = if store.backend.can_park() { "use another store, or at_least" } else { "use another store" };
-        let message = format!("this store keeps no notes, so it can't remember a job's runs; {advice}");
+        let message = format!("this store keeps no job history, so it can't remember a job's runs; {advice}");
         Error::new(ErrorKind::Unsupported, message)
     })
 }

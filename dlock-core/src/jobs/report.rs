@@ -83,9 +83,11 @@ impl Report {
             Wait::NotBefore(u64::MAX) => {
                 event!(info, self, "the job was forgotten, so this replica does not start it again")
             }
-            Wait::Covered => event!(info, self, "the job is skipped, because a pause has covered its time"),
+            Wait::Covered => event!(info, self, "the job is skipped, because it was paused at the scheduled time"),
             Wait::NotBefore(due) => event!(info, self, due = rfc3339(due), "the job waits for its first time"),
-            Wait::Backoff { time, is_brake: false, .. } => event!(info, self, ?time, "the job pauses after a failure"),
+            Wait::Backoff { time, is_brake: false, .. } => {
+                event!(info, self, ?time, "the job backs off after a failure")
+            }
             Wait::Backoff { time, is_brake: true, .. } => event!(
                 warn,
                 self,
@@ -134,12 +136,12 @@ impl Report {
             self,
             by = done.label.as_deref(),
             began = rfc3339(done.started),
-            "the job is skipped, because a success under another schedule counts for this time"
+            "the job is skipped, because a success under another schedule stands in for this run"
         );
     }
 
     pub(super) fn dropped(&self, time: u64) {
-        event!(warn, self, missed = rfc3339(time), "the job has missed a time of its earlier schedule");
+        event!(warn, self, missed = rfc3339(time), "the job has missed a run of its earlier schedule");
     }
 
     pub(super) fn week_begins_on_monday(&self) {
@@ -177,7 +179,7 @@ impl Report {
             warn,
             self,
             "this replica has waited for the job through a whole period; an earlier run still holds its lock, or \
-             another replica has started this time late"
+             another replica has started this run late"
         );
     }
 
@@ -186,11 +188,11 @@ impl Report {
     }
 
     pub(super) fn left_for_the_next_time(&self) {
-        event!(warn, self, "the job is skipped, because its next time has come, and others still hold its lock");
+        event!(warn, self, "the job is skipped, because its next run is due, and others still hold its lock");
     }
 
     pub(super) fn overdue(&self) {
-        event!(warn, self, "the job had no success for a whole period, and runs only the present one");
+        event!(warn, self, "the job had no success for a whole period, and runs only the current one");
     }
 
     pub(super) fn overrun(&self) {

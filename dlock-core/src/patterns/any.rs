@@ -172,7 +172,7 @@ impl AnyLock {
     }
 
     fn timed_out(&self) -> Error {
-        let message = format!("others held all {} locks until the time limit was reached", self.choices.len());
+        let message = format!("others held all {} locks until the wait timeout expired", self.choices.len());
         Error::new(ErrorKind::TimedOut, message)
     }
 }

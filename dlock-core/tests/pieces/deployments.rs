@@ -133,7 +133,7 @@ async fn time_that_a_change_drops_is_made_up_for_or_reported() {
     fleet.go_to("03-04 12:00").await;
     fleet.spawn(&fleet.schedule("0 3 1 * *"));
     fleet.go_to("03-05 12:00").await;
-    events::expect("WARN the job has missed a time of its earlier schedule");
+    events::expect("WARN the job has missed a run of its earlier schedule");
     assert_eq!((fleet.ran().len(), fleet.history().await.missed_at), (3, Some(time("03-04 03:00"))));
 }
 

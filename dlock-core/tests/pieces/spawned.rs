@@ -136,7 +136,7 @@ async fn all_replicas_pause_after_a_failure_and_give_the_period_up_after_three()
     let events = events::take();
     let count = |part: &str| events.iter().filter(|event| event.contains(part)).count();
     assert_eq!([count("error=\"no disk\""), count("WARN the job is given up")], [4, 3], "{events:#?}");
-    assert_ne!(count("INFO the job pauses after a failure"), 0, "{events:#?}");
+    assert_ne!(count("INFO the job backs off after a failure"), 0, "{events:#?}");
     let history = fleet.job().history().await.unwrap();
     assert!(history.runs.iter().all(|run| run.detail.is_none()), "an error may contain secrets: {history:?}");
 }

@@ -108,7 +108,7 @@ impl Evidence {
     }
 
     pub(super) fn no_answer(&self) -> Error {
-        let message = "the store did not answer before the time limit was reached; if it is healthy, raise the limit, \
+        let message = "the store did not answer before the wait timeout expired; if it is healthy, raise the timeout, \
                        which includes the waits for a connection of the pool and for the client's earlier requests";
         let error = Error::new(ErrorKind::Unavailable, message);
         match &self.last_failure {
@@ -119,12 +119,12 @@ impl Evidence {
 }
 
 pub(super) fn lost_race() -> Error {
-    Error::new(ErrorKind::TimedOut, "other clients kept changing the lock until the time limit was reached")
+    Error::new(ErrorKind::TimedOut, "other clients kept changing the lock until the wait timeout expired")
 }
 
 /// The error for a wait during which others held the lock.
 pub(crate) fn timed_out(info: Option<LockInfo>) -> Error {
-    let mut message = "others held the lock until the time limit was reached".to_owned();
+    let mut message = "others held the lock until the wait timeout expired".to_owned();
     let Some(info) = info else { return Error::new(ErrorKind::TimedOut, message) };
     let name = |holder: &HolderInfo| {
         let label = holder.label.as_deref().filter(|label| !label.is_empty());

@@ -263,7 +263,7 @@ async fn key_for(client: &Client, ticket: &Ticket) -> Result<String> {
 }
 
 fn used_up() -> Error {
-    let message = "the store has no lock for this ticket: it was adopted, released or broken, its time is over, or it \
+    let message = "the store has no lock for this ticket: it was adopted, released or broken, it has expired, or it \
                    is for another store";
     Error::new(ErrorKind::LeaseLost, message)
 }
