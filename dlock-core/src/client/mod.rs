@@ -207,16 +207,17 @@ impl Client {
         let locks = futures_util::stream::unfold(start, |(store, locks, is_first)| async move {
             let this = store.clone();
             let mut locks = locks?;
-            if is_first {
-                runtime::cooperate().await;
-            }
             let next = store.calls.call(async move {
                 this.check_open()?;
                 let item = async { locks.next().await.transpose() };
                 let next = if is_first { this.read("list", None, item).await } else { this.read_on(item).await };
                 Ok((next.transpose(), locks))
             });
-            match next.await {
+            let next = next.await;
+            if is_first {
+                runtime::cooperate().await;
+            }
+            match next {
                 Ok((next, locks)) => {
                     let next = next?;
                     // If the error concerns only this lock, continue with the other locks.

@@ -24,9 +24,10 @@ impl Job {
     pub async fn history(&self) -> Result<JobHistory> {
         let notes = self.notes()?;
         self.locks.0.connect().await?;
-        cooperate().await;
         let ledger = notes.read().await?;
-        history(&self.locks, &notes, ledger, &notes.read_orders().await?).await
+        let history = history(&self.locks, &notes, ledger, &notes.read_orders().await?).await;
+        cooperate().await;
+        history
     }
 }
 

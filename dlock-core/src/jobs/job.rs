@@ -386,8 +386,9 @@ impl Job {
     /// The errors of [`Locks::inspect`] and [`check`](Self::check).
     pub async fn done(&self) -> Result<Option<JobRun>> {
         let call = self.call()?;
+        let ledger = self.read_runs(&call).await;
         cooperate().await;
-        Ok(call.done_in(&self.read_runs(&call).await?))
+        Ok(call.done_in(&ledger?))
     }
 
     pub(super) fn notes(&self) -> Result<JobNotes> {
