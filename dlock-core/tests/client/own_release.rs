@@ -81,7 +81,8 @@ async fn polling_loop_lets_other_tasks_run() {
 
 #[tokio::test]
 async fn grants_releases_and_close_never_yield() {
-    let locks = client(&Memory::new());
+    // With the real clock, a preempted call gets help from a task, and `close` waits for that task.
+    let locks = client(&Memory::with_clock(Clock::manual()));
     for _ in 0..300 {
         let guard = locks.lock("a").try_acquire().now_or_never().unwrap().unwrap().unwrap();
         guard.release().now_or_never().unwrap().unwrap();
