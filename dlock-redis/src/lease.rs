@@ -1,7 +1,8 @@
 //! [`RedisLease`].
 
 use crate::connection::Connection;
-use crate::error::{from_redis, no_answer};
+use crate::early_renewals::Server;
+use crate::error::{from_redis, is_unreplicated, no_answer};
 use crate::protocol::call::{Call, Operation, Renewer};
 use crate::protocol::reply::{Answer, read_step};
 use crate::topology::releases::Released;
@@ -11,8 +12,10 @@ use dlock_core::{
     Deadline, FencingToken, HolderId, Lease, LockKey, Mode, Moment, Release, ReleaseState, Request, Result, valid_until,
 };
 use redis::Value;
+use std::error::Error as _;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 #[derive(Debug)]
@@ -27,6 +30,9 @@ pub(crate) struct RedisLease {
     last_token: FencingToken,
     deadline: Deadline,
     release: ReleaseState,
+    /// When the last grant or renewal that got a reply was sent, in nanoseconds.
+    confirmed: AtomicU64,
+    has_begun_parking: AtomicBool,
 }
 
 impl RedisLease {
@@ -40,7 +46,7 @@ impl RedisLease {
         last_token: FencingToken,
     ) -> Arc<Self> {
         let ttl = request.ttl().get();
-        Arc::new(Self {
+        let lease = Arc::new(Self {
             connection,
             key: request.key().clone(),
             id: request.holder(),
@@ -51,7 +57,11 @@ impl RedisLease {
             last_token,
             deadline: Deadline::new(valid_until(sent, ttl)),
             release: ReleaseState::default(),
-        })
+            confirmed: AtomicU64::new(sent.as_nanos()),
+            has_begun_parking: AtomicBool::new(false),
+        });
+        lease.connection.context.early_renewals.add(&lease);
+        lease
     }
 
     /// Gives the exclusive lock of `from` to `request`. `None` if neither holds it.
@@ -78,6 +88,46 @@ impl RedisLease {
         };
         let Answer::Granted { token, last_token } = answer else { return Ok(None) };
         Ok(Some(Self::new(connection.clone(), request, sent, token, last_token)))
+    }
+
+    pub(crate) fn server(&self) -> Server {
+        self.connection.server_of(&self.key)
+    }
+
+    /// Whether the holder still relies on the lease, although the server has not confirmed it after `doubted`.
+    pub(crate) fn needs_check(&self, doubted: Moment) -> bool {
+        self.confirmed.load(Ordering::Relaxed) <= doubted.as_nanos() && self.is_in_use()
+    }
+
+    /// Renews the lease ahead of its schedule, or ends it if the server has lost it. A failure changes nothing.
+    pub(crate) async fn renew_early(&self) -> Result<()> {
+        if !self.is_in_use() {
+            return Ok(());
+        }
+        let context = &self.connection.context;
+        let sent = context.clock.now();
+        let call = self.call(Operation::Renew { ttl: self.ttl, by: Renewer::Holder });
+        match self.connection.call(call, context.answer_by()).await {
+            // The holder may have released or parked the lease in the meantime (rules R4 and P1).
+            _ if !self.is_in_use() => {}
+            Ok(Value::Nil) => self.deadline.mark_gone(context.clock.now()),
+            Ok(_) => {
+                self.deadline.extend(context.clock.now(), valid_until(sent, self.ttl));
+            }
+            // The primary has the lease, but the deadline must stay (rule D5).
+            Err(error) if error.source().and_then(|source| source.downcast_ref()).is_some_and(is_unreplicated) => {}
+            Err(error) => return Err(error),
+        }
+        self.confirmed.fetch_max(sent.as_nanos(), Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn is_in_use(&self) -> bool {
+        let context = &self.connection.context;
+        self.release.is_held()
+            && !self.has_begun_parking.load(Ordering::Acquire)
+            && !context.is_closed.load(Ordering::Relaxed)
+            && context.clock.now() < self.deadline.at()
     }
 
     fn call(&self, operation: Operation) -> Call {
@@ -135,6 +185,7 @@ impl Lease for RedisLease {
             return Err(from_redis(no_answer()));
         };
         let (is_held, is_extended) = renewed?;
+        self.confirmed.fetch_max(begun.as_nanos(), Ordering::Relaxed);
         // A release that was sent in the meantime may have removed the lease (rule R4).
         if !is_held && self.release.is_held() {
             self.deadline.mark_gone(clock.now());
@@ -155,6 +206,7 @@ impl Lease for RedisLease {
     }
 
     async fn park(&self, request: &Request) -> Result<Option<Parked>> {
+        self.has_begun_parking.store(true, Ordering::Release);
         let parked = Self::transfer(&self.connection, &self.id, self.ttl, request).await?;
         Ok(parked.map(|parked| Parked::new(parked.holder(), parked.token)))
     }

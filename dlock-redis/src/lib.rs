@@ -9,6 +9,7 @@ mod config;
 mod connection;
 mod credentials;
 mod diagnosis;
+mod early_renewals;
 mod error;
 pub mod fence;
 mod lease;

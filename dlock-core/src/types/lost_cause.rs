@@ -10,7 +10,7 @@ use std::fmt;
 pub enum LostCause {
     /// The lease expired before it was renewed, because the store was unreachable or this process was paused.
     Expired,
-    /// Another client broke the lock or took it over.
+    /// Another client broke the lock or took it over, or the store lost it, for example in a restart or a failover.
     Revoked,
     /// The lease's session has ended.
     SessionEnded,
@@ -40,7 +40,7 @@ impl fmt::Display for LostCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             LostCause::Expired => "it could not be renewed before its deadline",
-            LostCause::Revoked => "it was broken or taken by another client",
+            LostCause::Revoked => "it was broken or taken by another client, or the store lost its data",
             LostCause::SessionEnded => "the store ended its session",
             LostCause::MaxHold => "it was held for as long as max_hold allows",
             LostCause::Released => "it was released, or its client was closed",

@@ -2,11 +2,13 @@
 
 use super::dialer::Dialer;
 use super::subscription::Unsubscribed;
+use crate::early_renewals::EarlyRenewals;
 use crate::error::{from_redis, no_answer, runtime_ended};
 use crate::topology::releases::Releases;
 use dlock_core::backend::random_id;
 use dlock_core::{Clock, Effect, Moment, Result, WaiterNotifier};
 use redis::Script;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -29,6 +31,7 @@ pub(crate) struct Context {
     pub(crate) waiters: WaiterNotifier,
     pub(crate) unsubscribed: Unsubscribed,
     pub(crate) releases: Releases,
+    pub(crate) early_renewals: Arc<EarlyRenewals>,
     /// Whether `connect` has succeeded. From then on, a server that is not fit for locks counts as an outage.
     pub(crate) has_connected: AtomicBool,
     pub(crate) has_warned_of_eviction: AtomicBool,
@@ -51,6 +54,7 @@ impl Context {
             waiters: WaiterNotifier::default(),
             unsubscribed: Unsubscribed::default(),
             releases: Releases::default(),
+            early_renewals: EarlyRenewals::new(Clock::system(), Handle::current()),
             has_connected: AtomicBool::new(false),
             has_warned_of_eviction: AtomicBool::new(false),
             has_advised_prefix: AtomicBool::new(false),

@@ -93,6 +93,13 @@ impl Link {
         heartbeat.record_reply(opened_at);
         heartbeat.keep_warm(opened_at);
         let checks = heartbeat.clone().run(context.clock.clone(), socket.connection.clone(), server.clone());
+        let early_renewals = context.early_renewals.clone();
+        let doubted = Some(address.clone());
+        let checks = async move {
+            checks.await;
+            // A primary that has become a replica keeps its connections. A renewal then finds its successor (rule D9).
+            early_renewals.doubt(doubted);
+        };
         Ok(Self {
             context: context.clone(),
             number,

@@ -15,6 +15,7 @@ mod subscription;
 pub(crate) mod tls;
 mod unsent;
 
+use crate::early_renewals::Server;
 use crate::error::{Failure, from_redis, is_unreplicated, lacks_command, most_telling};
 use crate::protocol::call::{Call, Operation};
 use crate::topology::address::Address;
@@ -194,6 +195,16 @@ impl Connection {
                 let map = cluster.map();
                 let nodes: Vec<_> = map.primaries.iter().map(|address| cluster.node(address)).collect();
                 Ok((try_join_all(nodes.iter().map(|node| node.link(Moment::MAX))).await?, Some(map)))
+            }
+        }
+    }
+
+    /// The server to which the next call for this key goes.
+    pub(crate) fn server_of(&self, key: &LockKey) -> Server {
+        match &self.servers {
+            Servers::One(node) => node.address().cloned(),
+            Servers::Cluster(cluster) => {
+                cluster.primary_of(crate::protocol::keys::slot(key.as_str())).address().cloned()
             }
         }
     }

@@ -187,7 +187,9 @@ impl Node {
             None => self.connect(number).await,
         };
         let mut state = locked(&self.state);
-        state.doubtful = None;
+        if state.doubtful.take().is_some_and(|old| !link.as_ref().is_ok_and(|link| link.number == old.number)) {
+            self.doubt_leases();
+        }
         let link = link?;
         if !self.context.is_closed.load(Ordering::Relaxed) {
             state.link = Some(link.clone());
@@ -269,6 +271,7 @@ impl Node {
         let is_old = self.context.clock.now().since(refused.opened_at) >= REPLACE_REFUSED_AFTER;
         if is_old {
             state.link = None;
+            self.doubt_leases();
         }
         is_old
     }
@@ -279,7 +282,13 @@ impl Node {
         let dropped = locked(&self.state).link.take_if(|current| current.number == number);
         if dropped.is_some() {
             self.context.waiters.notify_all();
+            self.doubt_leases();
         }
+    }
+
+    /// The next connection may reach a server that has restarted, or another server (rule D9).
+    fn doubt_leases(&self) {
+        self.context.early_renewals.doubt(self.address().cloned());
     }
 
     /// Closes the connection once the calls in flight have ended.

@@ -71,7 +71,7 @@ impl Cluster {
     }
 
     /// The primary of a slot. If the slot has none, any server can say so.
-    fn primary_of(&self, slot: u16) -> Arc<Node> {
+    pub(crate) fn primary_of(&self, slot: u16) -> Arc<Node> {
         let map = self.map();
         self.node(map.primary_of(slot).or(map.primaries.first()).unwrap_or(&self.seeds[0]))
     }
@@ -216,6 +216,9 @@ impl Cluster {
         state.nodes.retain(|address, _| map.primaries.contains(address));
         if !state.map.primaries.is_subset(&map.primaries) {
             self.context.releases.report_failover();
+        }
+        for promoted in map.primaries.difference(&state.map.primaries) {
+            self.context.early_renewals.doubt(Some(promoted.clone()));
         }
         if !map.has_same_primaries(&state.map) {
             // A waiter may have to move to a new primary, and subscribe there (rule E5).

@@ -8,6 +8,7 @@ mod format;
 mod neighbours;
 mod notes;
 mod replicas;
+mod restarts;
 mod sentinel;
 mod servers;
 mod services;

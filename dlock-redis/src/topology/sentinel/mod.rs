@@ -239,6 +239,7 @@ impl Shared {
             // Do this before anybody sees the new primary, so that `settle` returns only afterwards.
             if before.is_some() && before.as_ref() != reports.primary() {
                 self.context.releases.report_failover();
+                self.context.early_renewals.doubt(None);
             }
             if before.as_ref() != reports.primary() {
                 self.context.waiters.notify_all();
