@@ -137,11 +137,7 @@ pub(crate) fn from_redis(error: RedisError) -> Error {
              Redisson's hash; give all clients a prefix, and because that excludes no other library, hold both locks \
              for as long as such a library runs"
         }
-        ErrorKind::Unauthorized => {
-            "the server refused the credentials, or the user lacks a permission; locks need their keys (~), the \
-             channels &dlock:* and the commands +@scripting +@read +@write +@fast +@pubsub +@connection +scan \
-             +cluster|slots"
-        }
+        ErrorKind::Unauthorized => return unauthorized(error),
         ErrorKind::Unsupported if error.code() == Some(NEWER) => {
             "a newer version of dlock has written this lock in a format that this version can't read; upgrade this \
              client"
@@ -177,6 +173,29 @@ pub(crate) fn from_redis(error: RedisError) -> Error {
         _ => "the server answered with an error",
     };
     Error::new(kind, message).with_effect(effect).with_source(error)
+}
+
+fn unauthorized(mut error: RedisError) -> Error {
+    let says = |words| error.detail().is_some_and(|text| text.contains(words));
+    let message = if error.code() == Some("NOAUTH") {
+        // The server's own text explains the syntax of `HELLO` at length, which the user does not send.
+        if says("HELLO") {
+            error = redis::make_extension_error("NOAUTH".to_owned(), Some("Authentication required.".to_owned()));
+        }
+        "the server requires credentials; put the password in the URL, or set password_file"
+    } else if error.code() == Some("WRONGPASS") || error.kind() == Kind::AuthenticationFailed {
+        "the server refused the credentials; check the user and the password"
+    } else if lacks_command(&error) {
+        "the user lacks a permission for a command; grant +@scripting +@read +@write +@fast +@pubsub +@connection \
+         +scan +cluster|slots"
+    } else if says(" channel") {
+        "the user lacks a permission for dlock's channels; grant &dlock:*"
+    } else if says(" key") {
+        "the user lacks a permission for the lock's keys; with the prefix P, grant ~P/* and ~{P/*"
+    } else {
+        "the user lacks a permission; grant those that the README of dlock-redis lists"
+    };
+    Error::new(ErrorKind::Unauthorized, message).with_source(error)
 }
 
 /// Picks one of the errors of several servers. A server that is down says less than one that refuses the client.

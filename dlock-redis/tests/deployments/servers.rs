@@ -122,3 +122,27 @@ async fn scripts_declare_every_key_and_need_only_the_documented_rights() {
     }
     assert!(checked > 50, "{checked} commands");
 }
+
+#[tokio::test]
+async fn each_problem_with_credentials_or_permissions_has_its_own_advice() {
+    let users = ["a ~other &* +@all", "b ~* resetchannels +@all", "c ~* &* +@all -evalsha"];
+    let users = users.map(|user| format!("{user} on >{PASSWORD}")).to_vec();
+    let server = RedisServer::start_with(&RedisOptions { users, ..with_password() });
+    let cases = [
+        (String::new(), "requires credentials"),
+        (format!(":{PASSWORD}x@"), "check the user and the password"),
+        (format!("a:{PASSWORD}@"), "~P/*"),
+        (format!("b:{PASSWORD}@"), "&dlock:*"),
+        (format!("c:{PASSWORD}@"), "+@scripting"),
+    ];
+    for (login, advice) in &cases {
+        let url = format!("redis://{login}127.0.0.1:{}", server.port());
+        let error = async { try_connect(&url).await?.lock("k").try_acquire().await }.await.unwrap_err();
+        check_error(&error, ErrorKind::Unauthorized, advice);
+        let message = error.chain();
+        println!("{message}");
+        assert_eq!(cases.iter().filter(|(_, advice)| message.contains(advice)).count(), 1, "{message}");
+        assert!(message.len() < 280 && message.contains("credentials") != message.contains("permission"), "{message}");
+        assert!(std::error::Error::source(&error).unwrap().is::<redis::RedisError>());
+    }
+}
