@@ -17,17 +17,51 @@ mod code {
     pub(super) const UNIMPLEMENTED: i32 = 12;
     pub(super) const INTERNAL: i32 = 13;
     pub(super) const UNAVAILABLE: i32 = 14;
+    pub(super) const DATA_LOSS: i32 = 15;
     pub(super) const UNAUTHENTICATED: i32 = 16;
+}
+
+/// The server's status code for each of these messages, after `etcdserver: `. Its messages about outages are omitted,
+/// because `Unknown` counts as an outage anyway.
+const CODES_OF_MESSAGES: &[(&str, i32)] = &[
+    ("authentication failed", code::INVALID_ARGUMENT),
+    ("duplicate key", code::INVALID_ARGUMENT),
+    ("invalid sort option", code::INVALID_ARGUMENT),
+    ("key is not provided", code::INVALID_ARGUMENT),
+    ("key not found", code::INVALID_ARGUMENT),
+    ("lease is provided", code::INVALID_ARGUMENT),
+    ("request is too large", code::INVALID_ARGUMENT),
+    ("too many operations", code::INVALID_ARGUMENT),
+    ("user name is empty", code::INVALID_ARGUMENT),
+    ("value is provided", code::INVALID_ARGUMENT),
+    ("requested lease not found", code::NOT_FOUND),
+    ("permission denied", code::PERMISSION_DENIED),
+    ("mvcc: database space exceeded", code::RESOURCE_EXHAUSTED),
+    ("too many requests", code::RESOURCE_EXHAUSTED),
+    ("authentication is not enabled", code::FAILED_PRECONDITION),
+    ("lease already exists", code::FAILED_PRECONDITION),
+    ("user name not found", code::FAILED_PRECONDITION),
+    ("mvcc: required revision", code::OUT_OF_RANGE),
+    ("too large lease TTL", code::OUT_OF_RANGE),
+    ("corrupt cluster", code::DATA_LOSS),
+    ("invalid auth token", code::UNAUTHENTICATED),
+];
+
+/// The code that the server has sent. `etcd grpc-proxy` replaces it with `Unknown`, but keeps the message.
+fn original_code(code: i32, message: &str) -> i32 {
+    let (code::UNKNOWN, Some(text)) = (code, message.strip_prefix("etcdserver: ")) else { return code };
+    CODES_OF_MESSAGES.iter().find(|(start, _)| text.starts_with(start)).map_or(code, |(_, original)| *original)
+}
+
+fn has_code(error: &EtcdError, code: i32) -> bool {
+    matches!(error, EtcdError::GRpcStatus(status) if original_code(status.code().into(), status.message()) == code)
 }
 
 /// Whether a request failed because its lease no longer exists.
 pub(crate) fn is_lease_gone(error: &EtcdError) -> bool {
     match error {
-        EtcdError::GRpcStatus(status) => {
-            i32::from(status.code()) == code::NOT_FOUND && status.message().contains(LEASE_GONE)
-        }
         EtcdError::LeaseKeepAliveError(message) => message == LEASE_GONE,
-        _ => false,
+        _ => has_code(error, code::NOT_FOUND) && says(error, LEASE_GONE),
     }
 }
 
@@ -58,7 +92,12 @@ pub(crate) fn is_too_many_operations(error: &EtcdError) -> bool {
 
 /// Whether the server has refused a request before running it, because the request breaks one of etcd's rules.
 pub(crate) fn is_invalid(error: &EtcdError) -> bool {
-    matches!(error, EtcdError::GRpcStatus(status) if i32::from(status.code()) == code::INVALID_ARGUMENT)
+    has_code(error, code::INVALID_ARGUMENT)
+}
+
+/// Whether the server knows the user, but the user lacks a permission.
+pub(crate) fn is_forbidden(error: &EtcdError) -> bool {
+    has_code(error, code::PERMISSION_DENIED)
 }
 
 /// Whether another member might have answered the request.
@@ -82,7 +121,7 @@ pub(crate) const LEASE_GONE: &str = "lease not found";
 
 /// Whether a response was too long for the client, or a requested revision has been compacted.
 pub(crate) fn is_out_of_range(error: &EtcdError) -> bool {
-    matches!(error, EtcdError::GRpcStatus(status) if i32::from(status.code()) == code::OUT_OF_RANGE)
+    has_code(error, code::OUT_OF_RANGE)
 }
 
 /// The kind of an error, and whether the request may have been carried out.
@@ -105,7 +144,7 @@ pub(crate) fn classify(error: &EtcdError) -> (ErrorKind, Effect) {
 }
 
 fn of_status(code: i32, message: &str, source: Option<&(dyn StdError + 'static)>) -> (ErrorKind, Effect) {
-    match code {
+    match original_code(code, message) {
         _ if OLD_TOKEN.iter().any(|text| message.contains(text)) => (ErrorKind::Unavailable, Effect::NotApplied),
         // Only this member refuses, because it is a learner or has just started. The code depends on its version.
         _ if message.contains(LEARNER) || message.contains("etcdserver: not capable") => {
@@ -174,10 +213,13 @@ pub(crate) fn from_etcd(error: EtcdError) -> Error {
         _ => None,
     };
     let message = match kind {
-        ErrorKind::Unauthorized => {
-            "the server refused the user or the password, or this user lacks a permission; a lock needs to read and \
-             write its own keys and those in .withdrawn/ under its prefix"
+        ErrorKind::Unauthorized if is_forbidden(&error) => {
+            "the user lacks a permission; grant readwrite on the lock's keys, and on .withdrawn/ under the root path"
         }
+        ErrorKind::Unauthorized if says(&error, "user name is empty") => {
+            "the server requires credentials; put a valid user and password in the URL"
+        }
+        ErrorKind::Unauthorized => "the server refused the credentials; check the user and the password",
         ErrorKind::InvalidConfig => {
             "the server does not accept the settings in the URL; check the hosts, the user and the TLS parameters"
         }
@@ -247,10 +289,19 @@ mod tests {
             (1, "cancelled", None, ErrorKind::Unavailable, Effect::Unknown),
             (13, "stream ended", None, ErrorKind::Unavailable, Effect::Unknown),
             (5, "etcdserver: requested lease not found", None, ErrorKind::Unavailable, Effect::NotApplied),
-            (11, "required revision has been compacted", None, ErrorKind::Unexpected, Effect::Unknown),
+            (
+                11,
+                "etcdserver: mvcc: required revision has been compacted",
+                None,
+                ErrorKind::Unexpected,
+                Effect::Unknown,
+            ),
         ] {
             let source = source.map(|source: &std::io::Error| source as &(dyn StdError + 'static));
             assert_eq!(of_status(code, message, source), (kind, effect), "{code} {message}");
+            if message.starts_with("etcdserver: ") {
+                assert_eq!(of_status(code::UNKNOWN, message, source), (kind, effect), "behind a proxy: {message}");
+            }
         }
     }
 

@@ -62,7 +62,9 @@
 //!
 //! Keep the fence's keys for as long as you keep the data. Without them, the fence admits every token.
 
-use crate::error::{classify, is_full, is_invalid, is_lease_gone, is_token_refused, is_too_many_operations};
+use crate::error::{
+    classify, is_forbidden, is_full, is_invalid, is_lease_gone, is_token_refused, is_too_many_operations,
+};
 use dlock_core::fence::StaleToken;
 use dlock_core::{Effect, Error, ErrorKind, FencingToken, Held, Result};
 use etcd_client::{Client, Compare, CompareOp, KeyValue, KvClient, Txn, TxnOp, TxnOpResponse, TxnResponse};
@@ -242,8 +244,11 @@ fn failed(error: etcd_client::Error) -> Error {
             ErrorKind::Unauthorized,
             "the login of the fence's client has expired; call its refresh_token, or connect with_auto_token_refresh",
         ),
+        _ if is_forbidden(&error) => {
+            with_message("the user lacks a permission; it must read and write the data and the fence's keys")
+        }
         ErrorKind::Unauthorized => {
-            with_message("the server refused the user; it must read and write the data and the fence's keys")
+            with_message("the fence's client has no valid credentials; check its user and password")
         }
         _ if is_too_many_operations(&error) => Error::invalid_config(
             "the transaction has too many operations; use at most 124, or four less than the server's --max-txn-ops",

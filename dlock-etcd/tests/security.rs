@@ -335,3 +335,54 @@ async fn locks_are_kept_and_handed_over_behind_a_grpc_proxy() {
         granted.expect("the waiter is woken").unwrap().unwrap().release().await.unwrap();
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn revoked_lease_fails_neither_the_next_lock_nor_close_behind_a_grpc_proxy() {
+    let server = EtcdServer::start();
+    let (_proxy, proxied) = server.start_proxy();
+    for url in [server.url(), proxied] {
+        // With this TTL, no keep-alive notices the loss first.
+        let locks = connect(&format!("{url}?ttl=10m&{PATIENT}")).await.unwrap();
+        for _ in 0..2 {
+            locks.lock("k").try_acquire().await.unwrap().unwrap().release().await.unwrap();
+            let leases = server.ctl(&["lease", "list"]);
+            server.ctl(&["lease", "revoke", leases.lines().nth(1).unwrap()]);
+        }
+        locks.close().await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn credentials_and_permissions_have_their_own_errors_also_behind_a_grpc_proxy() {
+    let server = EtcdServer::start();
+    let (_proxy, proxied) = server.start_proxy();
+    for words in [
+        "user add reader:x",
+        "role add reader",
+        "role grant-permission --prefix=true reader read dlock/",
+        "user grant-role reader reader",
+    ] {
+        server.ctl(&words.split(' ').collect::<Vec<_>>());
+    }
+    enable_users(&server);
+    for url in [server.url(), proxied] {
+        let lock = async |login: &str, path: &str| {
+            let url = url.replace("://", &format!("://{login}"));
+            let locks = connect(&format!("{url}{path}?wait_through_outages=true&{PATIENT}")).await?;
+            locks.lock("k").wait_at_most(Duration::from_secs(30)).acquire().await?.release().await
+        };
+        lock("app:hunter2@", "").await.unwrap();
+        for (login, path, words) in [
+            ("", "", "requires credentials"),
+            ("app:wrong@", "", "refused the credentials"),
+            ("app:hunter2@", "/elsewhere", "lacks a permission"),
+            ("reader:x@", "", "lacks a permission"),
+        ] {
+            let error = lock(login, path).await.unwrap_err();
+            let message = error.chain();
+            println!("{message}");
+            assert!(error.kind() == ErrorKind::Unauthorized && message.contains(words), "{url} {login}: {message}");
+            assert_ne!(message.contains("credentials"), message.contains("permission"), "{message}");
+        }
+    }
+}
