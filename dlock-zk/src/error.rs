@@ -31,9 +31,13 @@ fn classify(error: &Zk) -> (ErrorKind, Effect) {
 pub(crate) fn from_zk(error: Zk) -> Error {
     let (kind, effect) = classify(&error);
     let message = match (kind, &error) {
+        // The server accepts any password, so a wrong one shows only as a mismatch with a node's ACL.
+        (ErrorKind::Unauthorized, Zk::NoAuth) => {
+            "the credentials do not match the ACL of the nodes; use the user and password that created them (dlock \
+             does not support SASL)"
+        }
         (ErrorKind::Unauthorized, _) => {
-            "the server refused the user; check the user and password in the URL, and the ACL of the nodes (dlock has \
-             no SASL login)"
+            "the server refused the credentials; check the user and the password (dlock does not support SASL)"
         }
         (ErrorKind::Unavailable, Zk::NoHosts) => {
             "no server accepts a connection; check the hosts in the URL, and whether this machine has reached the \

@@ -39,8 +39,12 @@ fn state(host: &Host) -> io::Result<String> {
     }
     let mut stream = connected?;
     stream.set_read_timeout(Some(LIMIT))?;
-    stream.write_all(b"srvr")?;
+    // A port with TLS waits for the five bytes of a record's header before it hangs up.
+    stream.write_all(b"srvr\n")?;
     let mut state = String::new();
-    stream.take(4_096).read_to_string(&mut state)?;
-    Ok(state)
+    match stream.take(4_096).read_to_string(&mut state) {
+        Err(error) if state.is_empty() => Err(error),
+        // A plain port does not read the newline, so it may reset the connection after its response.
+        _ => Ok(state),
+    }
 }

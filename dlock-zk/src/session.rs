@@ -7,12 +7,12 @@ use crate::folders::{check_format, read_folder};
 use crate::names::queue;
 use crate::watches::Watches;
 use dlock_core::session::{Queue, QueueEntry};
-use dlock_core::{Cancel, Clock, Error, ErrorKind, Result, locked};
+use dlock_core::{Cancel, Clock, Error, ErrorKind, Moment, Result, locked};
 use futures_core::future::BoxFuture;
 use futures_util::FutureExt;
 use futures_util::future::{ready, select, try_join_all};
 use std::fmt;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use zookeeper_client::{Client, CreateMode, Error as Zk, SessionState, StateWatcher};
@@ -27,8 +27,9 @@ pub struct ZkSession {
     last_zxid: AtomicI64,
     /// Fires when the servers have lost their data, and with it the session.
     forgotten: Cancel,
-    /// Whether the servers have served a new session while this one has no connection.
-    is_shut_out: AtomicBool,
+    /// Set while the servers serve new sessions, but this one has no connection. If they still accept this session, the
+    /// driver reconnects by then.
+    reconnects_by: Mutex<Option<Moment>>,
     pub(crate) watches: Watches,
 }
 
@@ -38,6 +39,9 @@ const DISCONNECTED: Duration = Duration::from_secs(1);
 /// The maximum number of nodes that a waiter watches individually. If a waiter needs to watch more nodes, it watches
 /// their parent node instead. That is not the rule, because each change of the parent wakes all who watch it.
 const MOST_WATCHES: usize = 16;
+
+const BACKING_OFF: &str =
+    "the servers are reachable again, but this client is still waiting to reconnect; try again in a few seconds";
 
 const SHUT_OUT: &str = "the servers accept new sessions, but have not taken this client's session back, as after a \
                         restore from a backup; try again, because the client opens a new session within its TTL";
@@ -50,7 +54,7 @@ impl ZkSession {
             client: Mutex::new(Some(Arc::new(client))),
             last_zxid: AtomicI64::new(0),
             forgotten: Cancel::new(),
-            is_shut_out: AtomicBool::new(false),
+            reconnects_by: Mutex::default(),
             watches,
         }
     }
@@ -127,8 +131,9 @@ impl ZkSession {
             () = self.forgotten.fired() => {}
             () = clock.sleep(op_timeout / 10 * 9) => {}
         }
-        if self.is_shut_out.load(Ordering::Relaxed) {
-            return Err(Error::new(ErrorKind::Unavailable, SHUT_OUT));
+        if let Some(reconnects_by) = *locked(&self.reconnects_by) {
+            let is_shut_out = self.forgotten.is_fired() || clock.now() > reconnects_by;
+            return Err(Error::new(ErrorKind::Unavailable, if is_shut_out { SHUT_OUT } else { BACKING_OFF }));
         }
         let cause = clock.timeout_at(clock.now() + op_timeout / 20, Box::pin(settings.ask_why())).await.flatten();
         let unknown = || Error::new(ErrorKind::Unavailable, "no server accepts the connection; check the servers");
@@ -174,16 +179,29 @@ impl ZkSession {
     /// Resolves when the servers have lost their data. They then hang up on each session that has seen later
     /// transactions than they have, so the driver would keep trying for longer than the TTL.
     async fn lost_data(&self, settings: &Settings) {
+        let clock = Clock::system();
+        let is_disconnected = || self.states.peek_state() == SessionState::Disconnected;
         loop {
             self.disconnected().await;
-            Clock::system().sleep(DISCONNECTED).await;
-            let seen = self.last_zxid.load(Ordering::Relaxed);
-            let is_disconnected = || self.states.peek_state() == SessionState::Disconnected;
-            let present = if is_disconnected() { present_zxid(settings).await.ok() } else { None };
-            self.is_shut_out.store(present.is_some() && is_disconnected(), Ordering::Relaxed);
-            if present.is_some_and(|present| present <= seen) {
-                return;
+            let since = clock.now();
+            clock.sleep(DISCONNECTED).await;
+            while is_disconnected() {
+                let seen = self.last_zxid.load(Ordering::Relaxed);
+                let present = present_zxid(settings).await.ok();
+                if present.is_some() && is_disconnected() {
+                    // The driver doubles its backoff, so that is at most as long as the outage so far. Before that, a
+                    // starting server may leave one attempt without a response.
+                    let now = clock.now();
+                    locked(&self.reconnects_by).get_or_insert(now + now.since(since) + settings.op_timeout / 2 * 3);
+                } else {
+                    *locked(&self.reconnects_by) = None;
+                }
+                if present.is_some_and(|present| present <= seen) {
+                    return;
+                }
+                clock.sleep(DISCONNECTED).await;
             }
+            *locked(&self.reconnects_by) = None;
         }
     }
 }

@@ -156,16 +156,52 @@ async fn error_of_a_session_that_a_restored_server_refuses_names_the_restore() {
     .await;
 }
 
-/// A listener that accepts no connection is as silent as a machine that is gone. In a tenth of the connections to five
-/// hosts, the driver tries both silent ones first.
+/// The driver notices the silence after about a second, and tries to reconnect up to 3.5 s later, and then after 7 s.
+#[tokio::test(flavor = "multi_thread")]
+async fn error_after_an_ordinary_outage_does_not_suggest_a_restore() {
+    let server = ZooKeeperServer::start();
+    let relay = Relay::to(server.port());
+    let locks = connect(&format!("{}?ttl=15s&op_timeout=1s", relay.url(&server.url()))).await;
+    eventually("the client has a session", async || locks.lock("before").try_acquire().await.is_ok()).await;
+    relay.lead_to(free_port());
+    relay.forget_connections();
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    relay.lead_to(server.port());
+    let mut errors = String::new();
+    eventually("the client has reconnected", async || {
+        locks.lock("k").try_acquire().await.inspect_err(|error| errors += &error.chain()).is_ok()
+    })
+    .await;
+    assert!(!errors.contains("restore"), "{errors}");
+    assert!(errors.contains("waiting to reconnect"), "[delay] {errors}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn new_clients_get_their_locks_while_a_minority_of_the_hosts_is_silent() {
     let server = ZooKeeperServer::start();
+    lock_beside_silent_hosts(&server.address(), |hosts| format!("zk://{hosts}")).await;
+}
+
+#[cfg(feature = "tls")]
+#[tokio::test(flavor = "multi_thread")]
+async fn new_clients_with_tls_get_their_locks_while_a_minority_of_the_hosts_is_silent() {
+    let (_server, address, files) = ZooKeeperServer::start_with_tls();
+    let url = |hosts: &str| {
+        format!("zks://{hosts}?ca={0}&cert={0}&key={1}", files.certificate.display(), files.key.display())
+    };
+    // The server's first handshake is slow.
+    connect(&format!("{}&{PATIENT}", url(&address))).await.close().await.unwrap();
+    lock_beside_silent_hosts(&address, url).await;
+}
+
+/// A listener that accepts no connection is as silent as a machine that is gone. In a tenth of the connections to five
+/// hosts, the driver tries both silent ones first.
+async fn lock_beside_silent_hosts(address: &str, url: impl Fn(&str) -> String + Sync) {
     let silent = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
     let silent = silent.each_ref().map(|listener| listener.local_addr().unwrap().to_string());
     let lock_once = async |number: usize, minority: usize| {
-        let hosts = [&silent[..minority], &vec![server.address(); minority + 1]].concat().join(",");
-        let locks = dlock_core::Registry::new().with(dlock_zk::driver()).connect(&format!("zk://{hosts}")).await?;
+        let hosts = [&silent[..minority], &vec![address.to_owned(); minority + 1]].concat().join(",");
+        let locks = dlock_core::Registry::new().with(dlock_zk::driver()).connect(&url(&hosts)).await?;
         let job = locks.job(format!("k{number}")).once_for("1");
         let _ran = job.run(async |_| Ok::<_, dlock_core::Error>(())).await?;
         assert!(locks.lock(format!("l{number}")).try_acquire().await?.is_some());
