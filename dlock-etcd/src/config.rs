@@ -28,7 +28,7 @@ impl Settings {
         let tls = url.scheme() == "etcds";
         if url.hosts().is_empty() {
             return Err(Error::invalid_config(
-                "an etcd URL needs a host; write etcd://host:2379 or etcd://h1:2379,h2:2379/prefix",
+                "an etcd URL needs a host; write etcd://host:2379 or etcd://h1:2379,h2:2379/root-path",
             ));
         }
         let endpoint = |host: &dlock_core::Host| {
@@ -37,9 +37,7 @@ impl Settings {
         };
         let prefix = url.path().strip_prefix('/').unwrap_or_default().trim_end_matches('/');
         if prefix.contains(char::is_control) {
-            return Err(Error::invalid_config(
-                "the key prefix in the etcd URL contains a control character; remove it",
-            ));
+            return Err(Error::invalid_config("the root path in the etcd URL contains a control character; remove it"));
         }
         let op_timeout = Config::op_timeout_of(url)?;
         let options = ConnectOptions::new()

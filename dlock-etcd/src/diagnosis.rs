@@ -11,7 +11,7 @@ const QUOTA: i64 = 2 << 30;
 /// With a history of more revisions than this, the server evidently does not compact it.
 const LONG_HISTORY: i64 = 100_000;
 /// Each read of a lock's queue passes its deleted entries, until a compaction removes them.
-const BUSY_KEYS: &str = "a lock slows down with each hold since the last compaction, so for more than five holds a \
+const BUSY_KEYS: &str = "a lock slows down with each acquisition since the last compaction, so for more than five a \
                          second, use --auto-compaction-retention=30s";
 
 pub(crate) async fn diagnose(requests: &Requests) -> Result<Diagnosis> {
@@ -39,7 +39,8 @@ pub(crate) async fn diagnose(requests: &Requests) -> Result<Diagnosis> {
     }
 
     if user.is_some_and(|user| !user.has_token()) {
-        diagnosis.warn("login", "the URL has a password, but the server lets anybody in; run `etcdctl auth enable`");
+        diagnosis
+            .warn("login", "the URL has a password, but the server has no authentication; run `etcdctl auth enable`");
     }
 
     let quota = Some(status.db_size_quota()).filter(|quota| *quota > 0);

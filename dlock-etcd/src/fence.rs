@@ -1,4 +1,4 @@
-//! Fencing for your own data in etcd. The server refuses the reads and writes of a holder once a later holder has used
+//! Fencing for your own data in etcd. The server rejects the reads and writes of a holder once a later holder has used
 //! the data.
 //!
 //! A holder can lose its lock without noticing. [`Fence::run`] adds a check of the holder's token to your transaction.
@@ -37,14 +37,14 @@
 //!   128 that the server's `--max-txn-ops` allows by default.
 //! - **The fence does not log in again.** If the server needs a password, give your client
 //!   `ConnectOptions::with_auto_token_refresh`.
-//! - **After a restore of the etcd that has the locks**, tokens fall with its revisions. A fence in another store or
-//!   cluster then refuses new holders too, and acquiring again does not help. Restore with `--bump-revision` and
-//!   `--mark-compacted`, or give all clients a `token_offset` that is larger than every stored token.
+//! - **After a restore of the etcd that has the locks**, tokens decrease with its revisions. A fence in another store
+//! or   cluster then rejects new holders too, and acquiring again does not help. Restore with `--bump-revision` and
+//! `--mark-compacted`, or give all clients a `token_offset` that is larger than every stored token.
 //!
 //! # Compared with Go's `IsOwner`
 //!
 //! `IsOwner` tests whether the holder's key still exists. That is not enough here, because the tasks of one client pass
-//! a lock to each other under the same key. Each task has its own token, so the fence also refuses an earlier task's
+//! a lock to each other under the same key. Each task has its own token, so the fence also rejects an earlier task's
 //! write.
 //!
 //! # Format
@@ -81,20 +81,20 @@ pub struct Fence {
 }
 
 impl Fence {
-    /// Creates a fence for the data that `client` reaches. The client's own login and time limits apply.
+    /// Creates a fence for the data that `client` reaches. The client's own credentials and timeouts apply.
     pub fn new(client: Client) -> Self {
         Self { client: client.kv_client() }
     }
 
     /// Runs `txn`, unless a later holder has used the fence `key`. The check and `txn` are one atomic request.
     ///
-    /// `key` is a key of the fence's own, outside the ranges that you read or delete. Use it with only one lock. The
+    /// `key` must be reserved for the fence, outside the ranges that you read or delete. Use it with only one lock. The
     /// user needs the permission to read and write the keys that begin with it.
     ///
     /// The response is that of `txn`, so `succeeded` refers to its own conditions. Its header has the transaction's
     /// revision, so a watch from the next revision sees exactly the later changes.
     ///
-    /// Holders of a shared lock or a permit are refused only after a later exclusive holder.
+    /// Holders of a shared lock or a permit are rejected only after a later exclusive holder has used the fence.
     ///
     /// # Cancel safety
     /// If the future is dropped, the server may still run the transaction, but never after a later holder's.
@@ -102,7 +102,7 @@ impl Fence {
     /// # Errors
     /// - [`LeaseLost`](ErrorKind::LeaseLost): `held` is no longer valid, or a later holder has used the fence. In the
     ///   second case, the source is a [`StaleToken`]. Nothing was changed.
-    /// - [`Corrupt`](ErrorKind::Corrupt): `key` contains something else than a token. Nothing was changed.
+    /// - [`Corrupt`](ErrorKind::Corrupt): `key` contains something other than a token. Nothing was changed.
     /// - [`InvalidConfig`](ErrorKind::InvalidConfig): `txn` is [too long](self#limits), or invalid in another way, or
     ///   it names an etcd lease that has ended. Nothing was changed.
     /// - [`Unauthorized`](ErrorKind::Unauthorized): the user lacks a permission, or the client's login has expired.
@@ -200,7 +200,7 @@ impl Claim {
                 (Some(TxnOpResponse::Txn(inner)), true) => response = inner,
                 (Some(TxnOpResponse::Get(found)), true) => return Err(self.refusal(key, found.kvs().first())),
                 _ => {
-                    let message = "the server's answer does not match the fenced transaction; use etcd 3.4 or newer";
+                    let message = "the server's response does not match the fenced transaction; use etcd 3.4 or newer";
                     return Err(Error::new(ErrorKind::Unexpected, message).with_effect(Effect::Unknown));
                 }
             }

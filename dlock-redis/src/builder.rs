@@ -101,21 +101,21 @@ impl RedisBuilder {
     }
 
     /// A grant or a renewal counts only when this many replicas have it. The default is 0. The [crate
-    /// documentation](crate#replicas) says what this gives.
+    /// documentation](crate#replicas) explains the guarantee and its cost.
     pub fn wait_replicas(mut self, replicas: u16) -> Self {
         self.wait_replicas = replicas;
         self
     }
 
-    /// The time limit for opening a connection. Replicas get a fifth of this time to confirm a write. The default is 5
+    /// The timeout for opening a connection. Replicas get a fifth of this time to confirm a write. The default is 5
     /// s.
     pub fn op_timeout(mut self, op_timeout: Duration) -> Self {
         self.op_timeout = op_timeout;
         self
     }
 
-    /// Returns a driver that uses this builder's login, TLS, Sentinels and `wait_replicas` for each URL that names one
-    /// of its servers. See [`driver_with`].
+    /// Returns a driver that uses this builder's credentials, TLS, Sentinels and `wait_replicas` for each URL that
+    /// names one of its servers. See [`driver_with`].
     pub fn into_driver(self) -> Driver {
         driver_that(move |of_url| Ok(self.apply_to(of_url)))
     }
@@ -147,7 +147,7 @@ impl RedisBuilder {
     /// The same errors as [`RedisBackend::connect`].
     pub async fn connect(self) -> Result<RedisBackend> {
         if self.op_timeout.is_zero() {
-            return Err(Error::invalid_config("op_timeout is zero; use a time such as 5s"));
+            return Err(Error::invalid_config("op_timeout is zero; use a duration such as 5s"));
         }
         let context = Context::new(self.dialer, self.op_timeout, self.wait_replicas, self.is_read_only);
         Ok(RedisBackend::new(Connection::open(context, self.entry).await?, self.catalog))
@@ -206,7 +206,7 @@ impl RedisBackend {
 /// | Valkey 9.1: alone | tested |
 /// | other versions from Redis 6.2 on | should work |
 /// | Dragonfly | Not run. The script is tested on a mock that runs it under Lua 5.4. |
-/// | ElastiCache Serverless | Not run. Waking is tested on a mock whose scripts may publish only within their slot. If the service refuses `TIME` in scripts, no lock works, and the error names that command. |
+/// | ElastiCache Serverless | Not run. Notifications are tested on a mock whose scripts may publish only within their slot. If the service refuses `TIME` in scripts, no lock works, and the error names that command. |
 /// | ElastiCache, MemoryDB, Memorystore, Azure Managed Redis, Redis Cloud, Upstash | Not run, and no mock. Every script declares its keys, and the client needs neither `CONFIG` nor `CLIENT`. |
 ///
 /// # Permissions
@@ -215,29 +215,29 @@ impl RedisBackend {
 /// `+cluster`). Without `+info`, the client can't warn of eviction. Permission to publish on `dlock:*` is not enough to
 /// take a lock, because a message only prompts a waiter to ask again.
 ///
-/// A user that only looks, as `dlock ls`, `show`, `jobs` and `exporter` do, needs `%R~billing/* %R~{billing/* +@read`,
+/// A read-only user, as for `dlock ls`, `show`, `jobs` and `exporter`, needs `%R~billing/* %R~{billing/* +@read`,
 /// with `+cluster|slots` in a cluster and `+select` outside database 0. Also grant `+time +client|no-touch`: see
 /// [`RedisBackend`].
 ///
 /// For a password that expires, a program can pass a function to [`RedisBuilder::credentials`].
 ///
-/// Without `sentinel_password`, the client tries the primary's login if a Sentinel asks for one. A Sentinel user needs
-/// `+sentinel|get-master-addr-by-name`. These rights are optional:
+/// Without `sentinel_password`, the client tries the primary's credentials if a Sentinel requires authentication. A
+/// Sentinel user needs `+sentinel|get-master-addr-by-name`. These permissions are optional:
 ///
-/// | right | with it, the client |
+/// | permission | with it, the client |
 /// |---|---|
 /// | `+sentinel\|master` | follows the newest failover instead of the majority, and lets a running failover finish before it closes |
-/// | `+sentinel\|sentinels` | also asks the Sentinels that the URL leaves out, and ignores those of other deployments |
+/// | `+sentinel\|sentinels` | also asks the Sentinels that the URL omits, and ignores those of other deployments |
 /// | `+sentinel\|myid` | also recognises a lone Sentinel of another deployment |
-/// | `+subscribe &+switch-master &+promoted-slave` | learns of a failover at once instead of within a second |
+/// | `+subscribe &+switch-master &+promoted-slave` | learns of a failover immediately instead of within a second |
 pub fn driver() -> Driver {
     driver_that(Ok)
 }
 
-/// Like [`driver`], but with the login, the TLS settings and the TCP settings of a program's own client.
+/// Like [`driver`], but with the credentials, the TLS settings and the TCP settings of a program's own client.
 ///
-/// The URL alone selects the locks, also the database. The client's settings apply only if the URL has the client's
-/// host and port, so the other server of a move never gets its password.
+/// Only the URL determines which locks you get, including their database. The client's settings apply only if the URL
+/// has the client's host and port, so the other server of a move never gets its password.
 ///
 /// ```no_run
 /// # mod dlocks { pub use {dlock_core::*, dlock_redis as redis}; pub fn registry() -> Registry { Registry::new() } }

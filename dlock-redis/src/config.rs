@@ -32,7 +32,9 @@ pub(crate) fn read(driver: Driver, given: &StoreUrl) -> Result<(Dialer, Entry, u
     } else if is_socket {
         (Entry::Seeds(vec![socket(url)?]), primary_dialer(url, "", None)?)
     } else if ["unix", "socket"].iter().any(|word| url.scheme().ends_with(word)) {
-        return Err(Error::invalid_config("the URL of a socket has no host; write redis+unix:///path/to/redis.sock"));
+        return Err(Error::invalid_config(
+            "the URL of a socket must not have a host; write redis+unix:///path/to/redis.sock",
+        ));
     } else {
         (Entry::Seeds(addresses(url, PORT)), primary_dialer(url, path, tls)?)
     };

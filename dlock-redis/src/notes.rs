@@ -56,7 +56,7 @@ async fn call(connection: &Connection, name: &LockKey, operation: Operation) -> 
 }
 
 fn not_a_note() -> Error {
-    let message =
-        "the key of this note, which ends with a tab and `note`, has other data; delete it if it is not needed";
+    let message = "the key for this job history or metadata, which ends with a tab and `note`, has other data; \
+                   delete it if it is not needed";
     Error::new(ErrorKind::Corrupt, message)
 }

@@ -48,7 +48,7 @@ impl Settings {
     pub(crate) fn read(url: &StoreUrl) -> Result<Self> {
         if url.hosts().is_empty() {
             return Err(Error::invalid_config(
-                "a ZooKeeper URL needs a host; write zk://host:2181 or zk://h1:2181,h2:2181/folder",
+                "a ZooKeeper URL needs a host; write zk://host:2181 or zk://h1:2181,h2:2181/root-path",
             ));
         }
         let secure = url.scheme() == "zks";
@@ -208,7 +208,7 @@ fn root(path: &str) -> Result<String> {
     let good = |segment: &str| !matches!(segment, "" | "." | "..") && !segment.contains(char::is_control);
     if !path.split('/').skip(1).all(good) || path == "/zookeeper" || path.starts_with("/zookeeper/") {
         return Err(Error::invalid_config(
-            "the path of the ZooKeeper URL can't be a folder for locks; use a path such as /apps/locks",
+            "the root path in the ZooKeeper URL is invalid or reserved; use a path such as /apps/locks",
         ));
     }
     Ok(path.to_owned())

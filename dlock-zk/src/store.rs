@@ -38,7 +38,7 @@ pub type ZkBackend = SessionBackend<ZkStore>;
 /// | way to log in | in the URL | tested against |
 /// |---|---|---|
 /// | user and password (ACL scheme `digest`) | `zk://app:secret@host`, or `user=` and `password_file=` | ZooKeeper 3.8 |
-/// | client certificate | `zks://host?cert=FILE&key=FILE` | ZooKeeper 3.8, outside the test suite |
+/// | client certificate | `zks://host?cert=FILE&key=FILE` | ZooKeeper 3.8 |
 /// | SASL, with a password or Kerberos | not supported | |
 ///
 /// The password is part of the nodes' ACL, so the client reads its file only once. The client reads the files of the
@@ -62,13 +62,13 @@ pub fn driver() -> Driver {
 
 /// Stores lock queues and sessions in ZooKeeper.
 ///
-/// The server raises a TTL below `minSessionTimeout`. dlock cuts the client's TTL to `maxSessionTimeout`, and refuses a
-/// lock whose own TTL is longer.
+/// The server raises a TTL below `minSessionTimeout`. dlock limits the client's TTL to `maxSessionTimeout`, and rejects
+/// a lock whose own TTL is longer.
 ///
 /// A session holds nodes whose paths have 500 kB in all, such as 5,000 locks with keys of 20 bytes. For more, the
 /// client opens further sessions, each with its own connection.
 ///
-/// After 2,048 leader elections, tokens pass 2^53, and no longer fit into a JavaScript or Lua number. dlock refuses
+/// After 2,048 leader elections, tokens pass 2^53, and no longer fit into a JavaScript or Lua number. dlock rejects
 /// tokens from 2^63 on.
 ///
 /// # Format
@@ -84,8 +84,8 @@ pub fn driver() -> Driver {
 /// /dlock/smtp/_c_<holder id>-p5-lock-0000000003          one of five permits
 /// ```
 ///
-/// The records of jobs and moves are notes, which stay: the note `a/b` is the persistent node `/dlock/a%2Fb%note`. A
-/// client that uses notes opens one more connection.
+/// Job histories and the state of moves are stored permanently: the entry `a/b` is the persistent node
+/// `/dlock/a%2Fb%note`. A client that uses them opens one more connection.
 pub struct ZkStore {
     clients: Arc<Clients>,
     notes: Notes,
@@ -330,7 +330,7 @@ impl SessionStore for ZkStore {
             }
         };
         let connected = clock.timeout_at(clock.now() + settings.op_timeout / 20 * 19, connect).await;
-        let too_late = || Error::new(ErrorKind::Unavailable, "no server answered in time; check the servers");
+        let too_late = || Error::new(ErrorKind::Unavailable, "no server responded in time; check the servers");
         let client = connected.ok_or_else(too_late)??;
         let granted = client.session_timeout();
         if granted < ttl {

@@ -51,16 +51,16 @@ pub type EtcdBackend = SessionBackend<EtcdStore>;
 /// TLS uses ring, unless the program has installed another crypto provider. With the feature `etcd-no-provider` of
 /// `dlocks`, dlock adds none: it installs the one that the program links, because the driver needs that.
 ///
-/// `dlock ls` and `dlock show` need only the right to read.
+/// `dlock ls` and `dlock show` need only read permission.
 ///
 /// # Behind `etcd grpc-proxy`
 ///
 /// Use a TTL of at least 3 s, because the proxy delays each keep-alive by up to half a second. List either proxies or
 /// members in the URL, not both.
 ///
-/// The proxy answers a keep-alive with the next reply that it gets for the session, even if that reply belongs to an
-/// earlier keep-alive. If replies are held up between the server and the proxy, a holder can overestimate its lease by
-/// that delay. Check fencing tokens at the resource, or connect to the members.
+/// The proxy responds to a keep-alive with the next reply that it gets for the session, even if that reply belongs to
+/// an earlier keep-alive. If replies are held up between the server and the proxy, a holder can overestimate its lease
+/// by that delay. Check fencing tokens at the resource, or connect to the members.
 pub fn driver() -> Driver {
     Driver::from_table(&TABLE, |url| {
         Box::pin(async move { Ok(Arc::new(EtcdBackend::connect(&url).await?) as Arc<dyn LockBackend>) })
@@ -88,8 +88,8 @@ pub fn driver() -> Driver {
 /// dlock/.withdrawn/694d…         one per session, rewritten to cancel a request
 /// ```
 ///
-/// The records of jobs and moves are notes, which stay: the note `a/b` is the key `dlock/a%2Fb%note/text`, without a
-/// lease.
+/// Job histories and the state of moves are stored permanently: the entry `a/b` is the key `dlock/a%2Fb%note/text`,
+/// without a lease.
 pub struct EtcdStore {
     requests: Requests,
     batches: Batches,
