@@ -4,6 +4,7 @@ use crate::connection::Connection;
 use crate::early_renewals::Server;
 use crate::error::{from_redis, is_unreplicated, no_answer};
 use crate::protocol::call::{Call, Operation, Renewer};
+use crate::protocol::keys::slot;
 use crate::protocol::reply::{Answer, read_step};
 use crate::topology::releases::Released;
 use async_trait::async_trait;
@@ -91,7 +92,7 @@ impl RedisLease {
     }
 
     pub(crate) fn server(&self) -> Server {
-        self.connection.server_of(&self.key)
+        self.connection.server_of(slot(self.key.as_str()))
     }
 
     /// Whether the holder still relies on the lease, although the server has not confirmed it after `doubted`.
@@ -182,7 +183,7 @@ impl Lease for RedisLease {
         // extend the lease.
         let Some(renewed) = clock.timeout_at(answer_by, self.connection.context.detached(renewal)).await else {
             self.connection.report_overdue(&self.key, begun);
-            return Err(from_redis(no_answer()));
+            return Err(self.connection.with_address(slot(self.key.as_str()), from_redis(no_answer())));
         };
         let (is_held, is_extended) = renewed?;
         self.confirmed.fetch_max(begun.as_nanos(), Ordering::Relaxed);

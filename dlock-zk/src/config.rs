@@ -166,7 +166,13 @@ impl Settings {
     /// Converts the error of a failed attempt to connect.
     pub(crate) async fn explain(&self, error: zookeeper_client::Error) -> Error {
         let cause = if error == zookeeper_client::Error::NoHosts { self.ask_why().await } else { None };
-        cause.unwrap_or_else(|| from_zk(error))
+        self.with_addresses(cause.unwrap_or_else(|| from_zk(error)))
+    }
+
+    /// Lets the message of an outage name all servers with their ports, because the driver has tried them all.
+    pub(crate) fn with_addresses(&self, error: Error) -> Error {
+        let address = |host: &Host| Host { port: Some(host.port.unwrap_or(PORT)), ..host.clone() }.to_string();
+        error.with_address(self.servers.iter().map(address).collect::<Vec<_>>().join(","))
     }
 
     /// Asks the servers why the client has no connection.

@@ -137,7 +137,7 @@ impl ZkSession {
         }
         let cause = clock.timeout_at(clock.now() + op_timeout / 20, Box::pin(settings.ask_why())).await.flatten();
         let unknown = || Error::new(ErrorKind::Unavailable, "no server accepts the connection; check the servers");
-        Err(cause.unwrap_or_else(unknown))
+        Err(settings.with_addresses(cause.unwrap_or_else(unknown)))
     }
 
     /// Resolves when the session has a connection, or has ended.

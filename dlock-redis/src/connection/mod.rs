@@ -138,8 +138,16 @@ impl Connection {
                 let is_undone = Box::pin(self.servers.route(&undo, answer_by)).await.is_ok();
                 Err(from_redis(error).with_effect(if is_undone { Effect::NotApplied } else { Effect::Unknown }))
             }
-            (Err(Failure::Sent(error)), _) => Err(from_redis(error)),
-            (Err(Failure::NotSent(error)), _) => Err(error),
+            (Err(Failure::Sent(error)), _) => Err(self.with_address(call.slot(), from_redis(error))),
+            (Err(Failure::NotSent(error)), _) => Err(self.with_address(call.slot(), error)),
+        }
+    }
+
+    /// Adds the server of a slot to an error. The URL may name other servers, or omit the port.
+    pub(crate) fn with_address(&self, slot: u16, error: Error) -> Error {
+        match self.server_of(slot).or_else(|| self.sentinels()?.known_primary()) {
+            Some(address) => address.add_to(error),
+            None => error,
         }
     }
 
@@ -199,13 +207,11 @@ impl Connection {
         }
     }
 
-    /// The server to which the next call for this key goes.
-    pub(crate) fn server_of(&self, key: &LockKey) -> Server {
+    /// The server to which the next call for this slot goes.
+    pub(crate) fn server_of(&self, slot: u16) -> Server {
         match &self.servers {
             Servers::One(node) => node.address().cloned(),
-            Servers::Cluster(cluster) => {
-                cluster.primary_of(crate::protocol::keys::slot(key.as_str())).address().cloned()
-            }
+            Servers::Cluster(cluster) => cluster.primary_of(slot).address().cloned(),
         }
     }
 

@@ -208,7 +208,7 @@ impl Node {
         };
         let opening = match &self.target {
             Target::Server(address) => {
-                Link::open(context, address, number, drop_link).map_err(|unfit| unfit.error).boxed()
+                Link::open(context, address, number, drop_link).map_err(|unfit| address.add_to(unfit.error)).boxed()
             }
             Target::Primary(sentinels) => sentinels.open_primary(number, drop_link).boxed(),
         };

@@ -1,5 +1,6 @@
 //! [`Address`]: where a server listens.
 
+use dlock_core::Error;
 use std::fmt;
 use std::path::PathBuf;
 
@@ -10,6 +11,14 @@ pub(crate) enum Address {
 }
 
 impl Address {
+    /// Lets the message of an outage name this server.
+    pub(crate) fn add_to(&self, error: Error) -> Error {
+        match self {
+            Self::Tcp { .. } => error.with_address(self.to_string()),
+            Self::Unix(_) => error,
+        }
+    }
+
     /// The address of a server that the server at this address has named. An empty host stands for the same host.
     pub(crate) fn neighbour(&self, host: &str, port: u16) -> Self {
         let host = match self {

@@ -84,6 +84,10 @@ impl Watch {
         self.shared.reports.borrow().primary() == Some(address)
     }
 
+    pub(crate) fn known_primary(&self) -> Option<Address> {
+        self.shared.reports.borrow().primary().cloned()
+    }
+
     /// Gives each Sentinel until `answer_by` for its first answer.
     pub(crate) async fn reports(&self, answer_by: Moment) -> Reports {
         self.until(answer_by, |reports| !reports.is_any_pending()).await;
@@ -112,7 +116,12 @@ impl Watch {
                 self.shared.polls.send_replace(());
                 // During a failover, the Sentinels may still name a server that has become a replica.
                 let kind = if is_replica { ErrorKind::Unavailable } else { error.kind() };
-                Error::new(kind, format!("the primary that the Sentinels name, {primary}, can't be used"))
+                let problem = match kind {
+                    ErrorKind::Unauthorized => "denies access to this client",
+                    ErrorKind::Unavailable => "is unavailable",
+                    _ => "can't be used",
+                };
+                Error::new(kind, format!("the primary that the Sentinels name, {primary}, {problem}"))
                     .with_source(error)
             });
         }
