@@ -100,7 +100,8 @@ impl RedisLease {
         self.confirmed.load(Ordering::Relaxed) <= doubted.as_nanos() && self.is_in_use()
     }
 
-    /// Renews the lease ahead of its schedule, or ends it if the server has lost it. A failure changes nothing.
+    /// Renews the lease on the server, which may have come back with an older expiry time, or ends the lease if the
+    /// server has lost it. The holder's deadline stays, because callers expect only [`Lease::renew`] to extend it.
     pub(crate) async fn renew_early(&self) -> Result<()> {
         if !self.is_in_use() {
             return Ok(());
@@ -112,10 +113,8 @@ impl RedisLease {
             // The holder may have released or parked the lease in the meantime (rules R4 and P1).
             _ if !self.is_in_use() => {}
             Ok(Value::Nil) => self.deadline.mark_gone(context.clock.now()),
-            Ok(_) => {
-                self.deadline.extend(context.clock.now(), valid_until(sent, self.ttl));
-            }
-            // The primary has the lease, but the deadline must stay (rule D5).
+            Ok(_) => {}
+            // The primary has the lease, although too few replicas follow it.
             Err(error) if error.source().and_then(|source| source.downcast_ref()).is_some_and(is_unreplicated) => {}
             Err(error) => return Err(error),
         }

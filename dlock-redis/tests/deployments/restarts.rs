@@ -27,6 +27,11 @@ fn calls(server: &RedisServer, command: &str) -> usize {
     rest.map_or(0, |(_, rest)| rest.split_once(',').unwrap().0.parse().unwrap())
 }
 
+/// The script reads the TTL of each lock that it renews. Replicas don't count that read.
+fn renewals(server: &RedisServer) -> usize {
+    calls(server, "pttl")
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn holders_notice_each_restart_without_data() {
     let mut server = RedisServer::start();
@@ -46,17 +51,17 @@ async fn restart_with_data_renews_each_of_ten_thousand_locks_once_in_batches() {
     let locks = connect(&format!("{}?{PATIENT}", server.url())).await;
     let acquire = |number| tokio::spawn(locks.lock(format!("k{number}")).ttl(LONG).acquire());
     let guards: Vec<_> = try_join_all((0..LOCKS).map(acquire)).await.unwrap().into_iter().map(Result::unwrap).collect();
-    let deadlines: Vec<_> = guards.iter().map(|guard| guard.valid_until()).collect();
     server.expect_ok(&["SAVE"]);
     blocking(|| server.restart());
     let began = Instant::now();
-    for (guard, before) in guards.iter().zip(deadlines) {
-        assert!(tokio::time::timeout(PATIENCE, guard.renewed(before)).await.unwrap() > before && guard.is_valid());
-    }
+    eventually("all locks are renewed", async || renewals(&server) >= LOCKS).await;
     let requests = calls(&server, "evalsha");
     println!("{requests} requests in {:?}", began.elapsed());
     assert!(requests < LOCKS / 10, "{requests} requests");
-    assert_eq!(calls(&server, "set"), LOCKS);
+    // A further round would begin within a second.
+    tokio::time::sleep(Duration::from_millis(1_200)).await;
+    assert_eq!(renewals(&server), LOCKS);
+    assert!(guards.iter().all(|guard| guard.is_valid()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -80,8 +85,9 @@ async fn only_holders_reconnect_in_an_outage_and_their_deadlines_stay() {
     eventually("the holder has tried three times", async || relays[0].connections() >= before[0] + 3).await;
     assert!(began.elapsed() > Duration::from_secs(1), "the holder does not back off");
     assert_eq!((guards[0].valid_until(), relays[1].connections()), (deadline, before[1]));
+    let before = renewals(&server);
     relays[0].lead_to(server.port());
-    eventually("the lock is renewed", async || guards[0].valid_until() > deadline).await;
+    eventually("the locks are renewed", async || renewals(&server) >= before + guards.len()).await;
 }
 
 /// The former primary keeps its connections, and the new one has no replica that could confirm a renewal.
@@ -98,8 +104,8 @@ async fn holder_notices_that_the_new_primary_of_the_sentinels_lacks_its_lock() {
     deployment.servers[0].expect_ok(&["ACL", "SETUSER", "default", "-client", "-slaveof", "-replicaof"]);
     blocking(|| deployment.fail_over());
     expect_loss(&lost).await;
-    eventually("all locks are checked", async || !also_lost.is_valid() && kept.valid_until() > deadlines[0]).await;
-    assert_eq!(unconfirmed.valid_until(), deadlines[1]);
+    eventually("all locks are checked", async || !also_lost.is_valid() && renewals(&deployment.servers[1]) >= 2).await;
+    assert_eq!([kept.valid_until(), unconfirmed.valid_until()], deadlines);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -108,19 +114,20 @@ async fn failover_in_a_cluster_affects_only_the_locks_of_that_shard() {
     assert_eq!(["b", "c", "a"].map(|key| cluster.primary_of(key, 0)), [Some(0), Some(0), Some(1)]);
     let locks = connect(&cluster.url()).await;
     let [kept, lost, other] = [hold(&locks, "b").await, hold(&locks, "c").await, hold(&locks, "a").await];
-    let deadlines = [kept.valid_until(), other.valid_until()];
+    let before = renewals(&cluster.servers[1]);
     eventually("the replica has the locks", async || cluster.servers[2].command(&["KEYS", "?"]).len() == 3).await;
     cluster.servers[0].command(&["DEL", "c"]);
     eventually("the replica lacks a lock", async || cluster.servers[2].command(&["KEYS", "?"]) == "b").await;
     cluster.servers[0].kill();
     cluster.servers[2].expect_ok(&["CLUSTER", "FAILOVER", "TAKEOVER"]);
     expect_loss(&lost).await;
-    eventually("the other lock of the shard is renewed", async || kept.valid_until() > deadlines[0]).await;
-    assert_eq!(other.valid_until(), deadlines[1]);
+    eventually("the other lock of the shard is renewed", async || renewals(&cluster.servers[2]) > 0).await;
+    assert_eq!(renewals(&cluster.servers[1]), before);
 
     // This primary becomes a replica without closing its connections.
     cluster.servers[3].expect_ok(&["CLUSTER", "FAILOVER", "TAKEOVER"]);
-    eventually("the lock is renewed on the new primary", async || other.valid_until() > deadlines[1]).await;
+    eventually("the lock is renewed on the new primary", async || renewals(&cluster.servers[3]) > 0).await;
+    assert!(kept.is_valid() && other.is_valid());
 
     blocking(|| cluster.servers[2].restart());
     eventually("the node serves again", async || cluster.servers[2].command(&["EXISTS", "b"]) == "0").await;
