@@ -72,3 +72,70 @@ async fn errors_have_their_kind_and_nothing_shows_the_password() {
         check_error(&backend.acquire(&request(key)).await.unwrap_err(), ErrorKind::Corrupt, "not a lock");
     }
 }
+
+#[tokio::test]
+async fn locks_are_renewed_while_the_server_rejects_new_connections() {
+    for server in [start(&[]), RedisServer::start_with(&with_password())] {
+        let backend = ShortBackend::connect(&server.url(), PATIENCE).await.unwrap();
+        let held = acquire(&backend, "held".to_owned()).await;
+        server.expect_ok(&["SET", "lock:foreign", "not a lock"]);
+        // This client keeps the server full even if the first one closes its connection.
+        let _other = ShortBackend::connect(&server.url(), PATIENCE).await.unwrap();
+        server.expect_ok(&["CONFIG", "SET", "maxclients", "1"]);
+        let error = ShortBackend::connect(&server.url(), PATIENCE).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Unavailable, "{}", error.chain());
+        let answer_by = Clock::system().now() + PATIENCE;
+        for tasks in [4, 40] {
+            let others = join_all((0..tasks).map(|task| acquire(&backend, format!("{tasks}/{task}"))));
+            let (_, renewed) = tokio::join!(others, held.renew(answer_by));
+            renewed.unwrap();
+            check_error(&backend.try_acquire(&request("foreign")).await.unwrap_err(), ErrorKind::Corrupt, "not a lock");
+        }
+        assert_eq!(held.release(answer_by).await.unwrap(), Release::Released);
+    }
+}
+
+#[tokio::test]
+async fn user_without_write_permission_is_unauthorized() {
+    let server = start(&[]);
+    let backend = ShortBackend::connect(&server.url(), PATIENCE).await.unwrap();
+    let lease = acquire(&backend, "held".to_owned()).await;
+    server.expect_ok(&["ACL", "SETUSER", "default", "-@write"]);
+    let answer_by = Clock::system().now() + PATIENCE;
+    for error in [
+        backend.try_acquire(&request("free")).await.unwrap_err(),
+        backend.withdraw(&request("free")).await.unwrap_err(),
+        lease.renew(answer_by).await.unwrap_err(),
+        lease.release(answer_by).await.unwrap_err(),
+    ] {
+        check_error(&error, ErrorKind::Unauthorized, "credentials");
+    }
+}
+
+#[tokio::test]
+async fn lock_is_renewed_and_released_while_memory_is_full() {
+    let server = start(&[]);
+    let backend = ShortBackend::connect(&server.url(), PATIENCE).await.unwrap();
+    let lease = acquire(&backend, "held".to_owned()).await;
+    server.expect_ok(&["CONFIG", "SET", "maxmemory", "1"]);
+    assert_eq!(backend.try_acquire(&request("free")).await.unwrap_err().kind(), ErrorKind::Unavailable);
+    let answer_by = Clock::system().now() + PATIENCE;
+    lease.renew(answer_by).await.unwrap();
+    assert_eq!(lease.release(answer_by).await.unwrap(), Release::Released);
+    assert_eq!(server.command(&["EXISTS", "lock:held"]), "0");
+    assert_eq!(server.command(&["EXISTS", &format!("ended:{}", lease.holder().as_str())]), "1");
+}
+
+#[tokio::test]
+async fn connections_to_a_former_primary_are_closed() {
+    let old = start(&[]);
+    let new = start(&[]);
+    let proxy = Proxy::any_protocol(format!("127.0.0.1:{}", old.port())).await.unwrap();
+    let backend = ShortBackend::connect(&format!("redis://{}", proxy.address()), PATIENCE).await.unwrap();
+    join_all((0..4).map(|number| acquire(&backend, number.to_string()))).await;
+    old.expect_ok(&["REPLICAOF", "127.0.0.1", &new.port().to_string()]);
+    dlock_conformance::proxy::wire::lead_to(&proxy, format!("127.0.0.1:{}", new.port()));
+    assert_eq!(backend.try_acquire(&request("a")).await.unwrap_err().kind(), ErrorKind::Unavailable);
+    acquire(&backend, "a".to_owned()).await;
+    assert_eq!(new.command(&["EXISTS", "lock:a"]), "1");
+}
