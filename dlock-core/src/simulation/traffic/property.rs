@@ -1,8 +1,8 @@
 //! On a store that is not overloaded, the limiter fails hardly more calls than a large fixed window, and loses no
-//! further lock.
+//! further lock. Clients whose calls take three requests have a wider bound: see "The price" in FLOW.md.
 //!
-//! `DLOCK_SIMULATION_WORKLOADS` sets how many workloads to draw, and `DLOCK_SIMULATION_WORKLOAD_SECONDS` for how long.
-//! With `--nocapture`, the test shows each workload that the limiter has harmed.
+//! `DLOCK_SIMULATION_WORKLOADS` sets how many workloads to draw. With `--nocapture`, the test shows
+//! each workload that the limiter has harmed.
 
 use super::callers::{Callers, Ended, Keys, Pace, Patience};
 use super::remote::{Paused, Route};
@@ -11,6 +11,7 @@ use crate::LocksBuilder;
 use crate::simulation::chance::{below, one_in, pick, up_to, with_seed};
 use crate::simulation::variable;
 use futures_util::future::join_all;
+use std::iter::repeat;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
@@ -20,7 +21,7 @@ const LENGTH: Duration = Duration::from_secs(12);
 /// The limiter has this many answer times to adapt.
 const ADAPTING: u32 = 8;
 
-const FEWEST_WORKLOADS: u64 = 10;
+const DEFAULT_WORKLOADS: u64 = 10;
 
 #[derive(Clone, Debug)]
 struct Workload {
@@ -197,31 +198,51 @@ fn neighbours(name: impl Fn(&str) -> String, answer_time: Duration) -> Callers {
     }
 }
 
-/// The sums over all workloads. Each pair has the limiter's figure, and then that of the fixed window.
+/// The sums over some clients. Each pair has the limiter's figure, and then that of the fixed window.
 #[derive(Debug, Default)]
 struct Tally {
-    workloads: u64,
     calls: usize,
     failed: [usize; 2],
     lost: [usize; 2],
 }
 
 impl Tally {
+    fn assert_harm_within(&self, per_mille: usize) {
+        assert!(self.failed[0] <= self.failed[1] + self.calls * per_mille / 1_000, "{self:?}");
+        assert!(self.lost[0] <= self.lost[1], "{self:?}");
+    }
+}
+
+#[derive(Debug, Default)]
+struct Search {
+    workloads: u64,
+    all: Tally,
+    /// The clients that take no key which another client used last.
+    without_used_keys: Tally,
+}
+
+impl Search {
     fn add(&mut self, seed: u64) {
         let workload = with_seed(seed, Workload::draw);
         let limited = workload.run(seed, None);
         let control = workload.run(seed, Some(LocksBuilder::MAX_IN_FLIGHT));
-        let groups = workload.clients.iter().flat_map(|client| &client.healthy);
+        let groups = workload.clients.iter().flat_map(|client| repeat(client).zip(&client.healthy));
         let mut is_harmed = false;
-        for (callers, (limited, control)) in groups.zip(limited.iter().zip(&control)) {
+        for ((client, callers), (limited, control)) in groups.zip(limited.iter().zip(&control)) {
             let [_, failed, lost] = workload.count(callers, limited);
             let [calls, failed_anyway, lost_anyway] = workload.count(callers, control);
             if (failed_anyway + lost_anyway) * 10 >= calls.max(1) {
                 continue;
             }
-            self.calls += calls;
-            self.failed = [self.failed[0] + failed, self.failed[1] + failed_anyway];
-            self.lost = [self.lost[0] + lost, self.lost[1] + lost_anyway];
+            let add_to = |tally: &mut Tally| {
+                tally.calls += calls;
+                tally.failed = [tally.failed[0] + failed, tally.failed[1] + failed_anyway];
+                tally.lost = [tally.lost[0] + lost, tally.lost[1] + lost_anyway];
+            };
+            add_to(&mut self.all);
+            if client.healthy.iter().all(|callers| callers.keys != Keys::Used) {
+                add_to(&mut self.without_used_keys);
+            }
             if failed > failed_anyway + calls / 20 || lost > lost_anyway {
                 is_harmed = true;
                 let name = &callers.name;
@@ -240,16 +261,14 @@ impl Tally {
 #[test]
 fn limiter_harms_no_call_that_a_healthy_store_would_serve() {
     let first = variable("FIRST").unwrap_or(0);
-    let time = variable("WORKLOAD_SECONDS").map(Duration::from_secs);
-    let workloads = variable("WORKLOADS").unwrap_or(if time.is_some() { u64::MAX } else { FEWEST_WORKLOADS });
+    let workloads = variable("WORKLOADS").unwrap_or(DEFAULT_WORKLOADS);
     let began = Instant::now();
-    let has_time = || time.is_none_or(|time| began.elapsed() < time);
-    let mut tally = Tally::default();
-    while tally.workloads < workloads && (tally.workloads < FEWEST_WORKLOADS || has_time()) {
-        tally.add(first + tally.workloads);
+    let mut search = Search::default();
+    for seed in first..first + workloads {
+        search.add(seed);
     }
-    println!("{tally:?} in {:.0?}", began.elapsed());
-    assert!(tally.calls > 0);
-    assert!(tally.failed[0] <= tally.failed[1] + tally.calls / 200, "{tally:?}");
-    assert!(tally.lost[0] <= tally.lost[1], "{tally:?}");
+    println!("{search:?} in {:.0?}", began.elapsed());
+    assert!(search.all.calls > 0);
+    search.all.assert_harm_within(60);
+    search.without_used_keys.assert_harm_within(5);
 }
