@@ -54,7 +54,7 @@ const VERSIONS: &[Version] = &[
             ("dlock-sql/waiting", Part::Whole),
             ("dlock-sql/list", Part::Whole),
             ("dlock-sql/backlog", Part::Whole),
-            ("dlock-sql/store", Part::Tests(&["index::", "locked_rows::", "notes::"])),
+            ("dlock-sql/store", Part::Tests(&["index::", "locked_rows::", "notes::", "shared_pool::"])),
         ],
         short: &[
             ("dlock-sql/mariadb", Part::Groups("harness,basics,exclusion,record_store,notes")),
