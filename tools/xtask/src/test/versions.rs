@@ -82,7 +82,7 @@ const VERSIONS: &[Version] = &[
         full: &[
             ("dlock-etcd/conformance", Part::Whole),
             ("dlock-etcd/security", Part::Whole),
-            ("dlock-cli/stock", Part::Tests(&["etcd::"])),
+            ("dlock-cli/default_servers", Part::Tests(&["etcd::"])),
         ],
         short: &[],
     },
@@ -94,7 +94,7 @@ const VERSIONS: &[Version] = &[
             ("dlock-redis/conformance", Part::Whole),
             ("dlock-redis/deployments", Part::Whole),
             ("dlock-redis/store", Part::Whole),
-            ("dlock-cli/stock", Part::Tests(&["redis::"])),
+            ("dlock-cli/default_servers", Part::Tests(&["redis::"])),
         ],
         short: &[("dlock-redis/deployments", Part::Tests(&["subscription::"]))],
     },
@@ -105,7 +105,7 @@ const VERSIONS: &[Version] = &[
         full: &[
             ("dlock-zk/conformance", Part::Whole),
             ("dlock-zk/store", Part::Whole),
-            ("dlock-cli/stock", Part::Tests(&["zookeeper::"])),
+            ("dlock-cli/default_servers", Part::Tests(&["zookeeper::"])),
         ],
         short: &[],
     },

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// Each module may import only those of lower floors, and the one floor that all share.
-const FLOORS: &[&[&str]] = &[
+/// Each module may import only those of lower layers, and the one layer that all share.
+const LAYERS: &[&[&str]] = &[
     &["time", "types", "fence"],
     &["user_input", "url", "tls", "flow"],
     &["backend"],
@@ -51,38 +51,38 @@ fn root_names() -> BTreeMap<String, String> {
     let mut names = BTreeMap::new();
     let backend = std::fs::read_to_string(sources().join("backend/mod.rs")).unwrap();
     let root = std::fs::read_to_string(sources().join("lib.rs")).unwrap();
-    // The root has some names from `backend`, which has them from a lower floor.
+    // The root has some names from `backend`, which has them from a lower layer.
     for export in root.split("\npub use ").skip(1).chain(backend.split("\npub use crate::").skip(1)) {
         let mut path = words(export.split(';').next().unwrap());
         let module = path.next().unwrap();
         names.extend(path.map(|name| (name.to_owned(), module.to_owned())));
     }
-    names.extend(FLOORS.concat().into_iter().map(|module| (module.to_owned(), module.to_owned())));
+    names.extend(LAYERS.concat().into_iter().map(|module| (module.to_owned(), module.to_owned())));
     names
 }
 
-fn floor_of(module: &str) -> Option<usize> {
-    FLOORS.iter().position(|floor| floor.contains(&module))
+fn layer_of(module: &str) -> Option<usize> {
+    LAYERS.iter().position(|layer| layer.contains(&module))
 }
 
 #[test]
-fn modules_import_only_lower_floors() {
+fn modules_import_only_lower_layers() {
     let names = root_names();
     let mut wrong = Vec::new();
-    for module in FLOORS.concat() {
+    for module in LAYERS.concat() {
         for (file, code) in code_of(module) {
             let is_above_api = file.ends_with("moving/plan.rs") || file.ends_with("moving/switches.rs");
-            let floor = floor_of(if is_above_api { "blocking" } else { module }).unwrap();
+            let layer = layer_of(if is_above_api { "blocking" } else { module }).unwrap();
             for path in code.split("crate::").skip(1) {
                 let imported: Vec<_> = match path.strip_prefix('{') {
                     Some(list) => words(list.split('}').next().unwrap()).collect(),
                     None => words(path).take(1).collect(),
                 };
                 for other in imported.into_iter().filter_map(|name| names.get(name)).filter(|other| *other != module) {
-                    let is_helper = |module: &str| floor_of(module) <= Some(1) && module != "flow";
-                    let is_allowed = match floor_of(other) {
+                    let is_helper = |module: &str| layer_of(module) <= Some(1) && module != "flow";
+                    let is_allowed = match layer_of(other) {
                         Some(lower) if module == "flow" => lower == 0,
-                        Some(lower) => lower < floor || lower == floor && is_helper(other),
+                        Some(lower) => lower < layer || lower == layer && is_helper(other),
                         None => false,
                     };
                     wrong.extend((!is_allowed).then(|| format!("{} imports {other}", file.display())));
