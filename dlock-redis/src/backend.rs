@@ -1,4 +1,4 @@
-//! [`RedisBackend`].
+//! [`RedisBackend`]: grants, inspects and breaks locks through the Lua script.
 
 use crate::connection::Connection;
 use crate::lease::RedisLease;

@@ -1,4 +1,4 @@
-//! [`RedisLease`].
+//! [`RedisLease`]: renews and releases a granted lock.
 
 use crate::connection::Connection;
 use crate::early_renewals::Server;
@@ -151,8 +151,7 @@ impl Lease for RedisLease {
 
     fn fence_floor(&self) -> Option<FencingToken> {
         // Holders of shared locks and permits send this number to the protected resource. It must be at least as large
-        // as the token of every earlier exclusive holder. All earlier tokens are smaller than this lease's
-        // token.
+        // as the token of every earlier exclusive holder. All earlier tokens are smaller than this lease's token.
         Some(if self.mode == Mode::Exclusive { self.token } else { FencingToken(self.token.0.saturating_sub(1)) })
     }
 

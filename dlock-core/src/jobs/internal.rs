@@ -48,11 +48,13 @@ pub fn as_command(mut job: Job, outer: Vec<HolderId>, shortest_max_hold: Duratio
 }
 
 /// Without `attempts`, a failure of the spawned job is final for its time. A failure after `stop` stays a failure.
+#[deprecated(note = "use `dlock cron`, or limit a job's retries with `Job::attempts`")]
 pub fn as_crontab_line(job: Job) -> Job {
     crontab::crontab_line(job, LineOptions::default())
 }
 
 /// The job has left this replica. No alert waits for it, until a replica that still has it runs or spawns it.
+#[deprecated(note = "`dlock cron` retires its own jobs; to remove another job, use `Job::forget`")]
 pub async fn retire(job: &Job) -> Result<()> {
     crontab::retire(job).await.map(drop)
 }

@@ -6,7 +6,7 @@ use crate::support::{SECOND, client};
 use crate::{events, settle};
 use dlock_core::backend::NoteStore;
 use dlock_core::memory::Memory;
-use dlock_core::{Clock, Error, Job, LockKey, Period, internal};
+use dlock_core::{Clock, Error, Job, LockKey, Period};
 use futures_util::TryStreamExt;
 use std::time::Duration;
 
@@ -167,7 +167,7 @@ async fn removed_job_raises_no_alarm_and_waits_again_when_it_comes_back() {
     let spawned = fleet.spawn(&job);
     settle().await;
     fleet.stop(spawned).await;
-    internal::retire(&job).await.unwrap();
+    dlock_core::__private::retire(&job).await.unwrap();
     fleet.go_to("03-05 12:00").await;
     let history = fleet.history().await;
     assert_eq!([history.missed_at, history.overdue_at, history.next_at], [None; 3]);

@@ -1,4 +1,4 @@
-//! [`Socket`].
+//! [`Socket`]: one open connection to a server.
 
 use redis::aio::MultiplexedConnection;
 use tokio_util::task::AbortOnDropHandle;

@@ -1,4 +1,4 @@
-//! [`Survey`].
+//! [`Survey`]: repeated listings that put little load on the server.
 
 use super::catalog::{Catalog, Progress};
 use crate::builder::driver_that;

@@ -17,7 +17,7 @@ const URL: &str = "DLOCK_SQL_TEST_SERVER";
 
 /// The suite can inject all of these faults on PostgreSQL, and all except `Twice` on MariaDB. Through a pooler, it can
 /// inject only the entries from `Restart` to `RecordStore`. `Database::faults` relies on the order of this list.
-const FAULTS: [Fault; 11] = [
+const POSTGRES_FAULTS: &[Fault] = &[
     Fault::Restart,
     Fault::LoseData,
     Fault::Purge,
@@ -29,6 +29,29 @@ const FAULTS: [Fault; 11] = [
     Fault::Password,
     Fault::Tls,
     Fault::Twice,
+];
+
+const MYSQL_FAULTS: &[Fault] = &[
+    Fault::Restart,
+    Fault::LoseData,
+    Fault::Purge,
+    Fault::Garbage,
+    Fault::Leftovers,
+    Fault::Processes,
+    Fault::RecordStore,
+    Fault::Proxy,
+    Fault::Password,
+    Fault::Tls,
+];
+
+const POOLER_FAULTS: &[Fault] = &[
+    Fault::Restart,
+    Fault::LoseData,
+    Fault::Purge,
+    Fault::Garbage,
+    Fault::Leftovers,
+    Fault::Processes,
+    Fault::RecordStore,
 ];
 
 #[derive(Debug)]
@@ -81,9 +104,9 @@ impl Harness for Database {
 
     fn faults(&self) -> &'static [Fault] {
         match &self.url {
-            url if url.contains("pooler=true") => &FAULTS[..7],
-            url if url.starts_with("mysql") => &FAULTS[..10],
-            _ => &FAULTS,
+            url if url.contains("pooler=true") => POOLER_FAULTS,
+            url if url.starts_with("mysql") => MYSQL_FAULTS,
+            _ => POSTGRES_FAULTS,
         }
     }
 

@@ -15,9 +15,14 @@ use zookeeper_client::{Acls, Client, CreateMode};
 /// `lock` returns a kazoo lock that also waits for dlock's nodes.
 fn program(server: &ZooKeeperServer, body: &str) -> Command {
     let start = format!(
-        "import time\nfrom kazoo.client import KazooClient\nfrom kazoo.exceptions import LockTimeout\nzk = \
-         KazooClient('127.0.0.1:{}')\nzk.start()\ndef lock(name): return zk.Lock('/dlock/' + name, 'kazoo', \
-         extra_lock_patterns=['-lock-'])\n{body}",
+        "\
+import time
+from kazoo.client import KazooClient
+from kazoo.exceptions import LockTimeout
+zk = KazooClient('127.0.0.1:{}')
+zk.start()
+def lock(name): return zk.Lock('/dlock/' + name, 'kazoo', extra_lock_patterns=['-lock-'])
+{body}",
         server.port()
     );
     let mut command = Command::new(python());

@@ -240,7 +240,7 @@ impl Life {
         let away = pick(&[4 * STEP, 60 * DAY]);
         self.note("removal", "");
         self.stop().await;
-        internal::retire(&self.operator).await.unwrap();
+        crate::jobs::crontab::retire(&self.operator).await.unwrap();
         let owed = if away < DAY { Some(self.model.owed()) } else { None };
         self.model.changed_at = self.model.now;
         self.model.now += away;
