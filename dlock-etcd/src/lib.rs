@@ -3,6 +3,7 @@
 
 mod batches;
 mod config;
+mod connect;
 mod connection;
 mod diagnosis;
 mod error;
@@ -13,8 +14,9 @@ mod notes;
 mod requests;
 mod session;
 mod store;
-mod table;
+mod urls;
 mod watches;
 
+pub use connect::driver;
 pub use session::EtcdSession;
-pub use store::{EtcdBackend, EtcdStore, driver};
+pub use store::{EtcdBackend, EtcdStore};

@@ -6,6 +6,7 @@
 mod backend;
 mod builder;
 mod config;
+mod connect;
 mod connection;
 mod credentials;
 mod diagnosis;
@@ -16,11 +17,12 @@ mod lease;
 mod listing;
 mod notes;
 mod protocol;
-mod table;
 mod topology;
+mod urls;
 
 pub use backend::RedisBackend;
-pub use builder::{RedisBuilder, driver, driver_with};
+pub use builder::RedisBuilder;
+pub use connect::{driver, driver_with};
 pub use credentials::Credentials;
 pub use listing::survey::Survey;
 /// The `redis` crate, in the version that [`RedisBuilder::from_client`] accepts.

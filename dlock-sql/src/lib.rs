@@ -21,8 +21,8 @@ mod postgres;
 mod schema;
 mod statements;
 mod store;
-mod table;
 mod url;
+mod urls;
 
 pub use config::{MYSQL_CAPABILITIES, POSTGRES_CAPABILITIES};
 pub use connect::{driver, driver_with};

@@ -3,6 +3,7 @@
 
 mod clients;
 mod config;
+mod connect;
 mod containers;
 mod counter;
 mod error;
@@ -14,10 +15,11 @@ mod probe;
 mod refusal;
 mod session;
 mod store;
-mod table;
 #[cfg(feature = "tls-no-provider")]
 mod tls;
+mod urls;
 mod watches;
 
+pub use connect::driver;
 pub use session::ZkSession;
-pub use store::{ZkBackend, ZkStore, driver};
+pub use store::{ZkBackend, ZkStore};

@@ -1,7 +1,8 @@
 //! [`ZkStore`]: stores lock queues and sessions in ZooKeeper.
 
 use crate::clients::Clients;
-use crate::config::{PORT, Settings};
+use crate::config::Settings;
+use crate::connect::driver;
 use crate::containers::Containers;
 use crate::counter::restart_counter;
 use crate::error::from_zk;
@@ -10,14 +11,13 @@ use crate::names::{entry, folder, is_past_the_counter, prefix};
 use crate::notes::Notes;
 use crate::refusal::is_no_leader;
 use crate::session::ZkSession;
-use crate::table::{REFUSED, TABLE};
 use crate::watches::Watches;
 use async_trait::async_trait;
 use dlock_core::backend::{NoteStore, Process, retry_connect};
 use dlock_core::session::{EntryMetadata, Queue, QueueEntry, SessionBackend, SessionStore, TryEnqueue};
 use dlock_core::{
-    Capabilities, Clock, Driver, Effect, Error, ErrorKind, HolderId, InspectFields, Lifetime, LockBackend, LockInfo,
-    LockKey, Moment, Request, Result, Standing, StoreUrl, TokenSurvives, Ttl, TtlRange, Wake, locked,
+    Capabilities, Clock, Effect, Error, ErrorKind, HolderId, InspectFields, Lifetime, LockInfo, LockKey, Moment,
+    Request, Result, Standing, StoreUrl, TokenSurvives, Ttl, TtlRange, Wake, locked,
 };
 use futures_core::future::BoxFuture;
 use futures_util::future::{OptionFuture, join, join3};
@@ -30,35 +30,6 @@ use zookeeper_client::{Client, CreateMode, Error as Zk};
 
 /// Locks in ZooKeeper. Clones share the same sessions.
 pub type ZkBackend = SessionBackend<ZkStore>;
-
-/// The driver for `zk:` URLs and, with the `tls` feature, for `zks:` URLs.
-///
-/// # Logins
-///
-/// | way to log in | in the URL | tested against |
-/// |---|---|---|
-/// | user and password (ACL scheme `digest`) | `zk://app:secret@host`, or `user=` and `password_file=` | ZooKeeper 3.8 |
-/// | client certificate | `zks://host?cert=FILE&key=FILE` | ZooKeeper 3.8 |
-/// | SASL, with a password or Kerberos | not supported | |
-///
-/// The password is part of the nodes' ACL, so the client reads its file only once. The client reads the files of the
-/// certificates again with each keep-alive.
-///
-/// For TLS, the driver links aws-lc, and needs a crypto provider for the whole process. If the program has installed
-/// none, `zk-tls` installs ring. `zk-tls-no-provider` adds no ring.
-///
-/// # Forks
-///
-/// The `zookeeper-client` crate does all its I/O on one thread, which a forked child lacks. Workers can connect if the
-/// parent has no client, or an unused one with `lazy=true`.
-pub fn driver() -> Driver {
-    Driver::from_table(&TABLE, |url| {
-        Box::pin(async move { Ok(Arc::new(ZkBackend::connect(&url).await?) as Arc<dyn LockBackend>) })
-    })
-    .with_login()
-    .with_refused(REFUSED)
-    .with_tls("zk", "zks", PORT)
-}
 
 /// Stores lock queues and sessions in ZooKeeper.
 ///

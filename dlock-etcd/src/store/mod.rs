@@ -3,13 +3,13 @@
 mod entries;
 
 use crate::batches::Batches;
-use crate::config::{PORT, Settings};
+use crate::config::Settings;
+use crate::connect::driver;
 use crate::connection::Connection;
 use crate::error::{from_etcd, is_from_server, is_full, is_lease_gone, is_out_of_range};
 use crate::notes::Notes;
 use crate::requests::{Requests, revision};
 use crate::session::EtcdSession;
-use crate::table::TABLE;
 use crate::watches::Watches;
 use async_trait::async_trait;
 use dlock_core::backend::{NoteStore, retry_connect};
@@ -17,8 +17,8 @@ use dlock_core::session::{
     EntryMetadata, EntryMove, EntryNames, Queue, QueueEntry, SessionBackend, SessionStore, TryEnqueue,
 };
 use dlock_core::{
-    Cancel, Capabilities, Clock, Driver, HolderId, InspectFields, Lifetime, LockBackend, LockInfo, LockKey, Mode,
-    Moment, Request, Result, StoreUrl, TokenSurvives, Ttl, TtlRange, Wake, locked,
+    Cancel, Capabilities, Clock, HolderId, InspectFields, Lifetime, LockInfo, LockKey, Mode, Moment, Request, Result,
+    StoreUrl, TokenSurvives, Ttl, TtlRange, Wake, locked,
 };
 use etcd_client::{
     Client, Compare, CompareOp, Error as EtcdError, GetOptions, KeyValue, LeaseTimeToLiveOptions,
@@ -29,45 +29,11 @@ use futures_util::FutureExt;
 use futures_util::future::{join_all, select};
 use std::collections::{HashMap, HashSet};
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 /// Locks in etcd. Clones share the same connection and sessions.
 pub type EtcdBackend = SessionBackend<EtcdStore>;
-
-/// The driver for `etcd:` and `etcds:` URLs.
-///
-/// # Logins
-///
-/// | way to log in | in the URL | tested against |
-/// |---|---|---|
-/// | user and password | `etcd://app:secret@host`, or `user=` and `password_file=` | etcd 3.4 and 3.6, with simple and JWT tokens |
-/// | client certificate | `etcds://host?cert=FILE&key=FILE` | etcd 3.4 |
-///
-/// After a failed request, the client reads the files of the password and the certificates again. It reads no
-/// `ETCDCTL_` variables, and uses no HTTP proxy.
-///
-/// TLS uses ring, unless the program has installed another crypto provider. With the feature `etcd-no-provider` of
-/// `dlocks`, dlock adds none: it installs the one that the program links, because the driver needs that.
-///
-/// `dlock ls` and `dlock show` need only read permission.
-///
-/// # Behind `etcd grpc-proxy`
-///
-/// Use a TTL of at least 3 s, because the proxy delays each keep-alive by up to half a second. List either proxies or
-/// members in the URL, not both.
-///
-/// The proxy responds to a keep-alive with the next reply that it gets for the session, even if that reply belongs to
-/// an earlier keep-alive. If replies are held up between the server and the proxy, a holder can overestimate its lease
-/// by that delay. Check fencing tokens at the resource, or connect to the members.
-pub fn driver() -> Driver {
-    Driver::from_table(&TABLE, |url| {
-        Box::pin(async move { Ok(Arc::new(EtcdBackend::connect(&url).await?) as Arc<dyn LockBackend>) })
-    })
-    .with_login()
-    .with_tls("etcd", "etcds", PORT)
-}
 
 /// Stores lock queues and sessions in etcd.
 ///

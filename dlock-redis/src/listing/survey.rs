@@ -1,7 +1,7 @@
 //! [`Survey`]: repeated listings that put little load on the server.
 
 use super::catalog::{Catalog, Progress};
-use crate::builder::driver_that;
+use crate::connect::driver_that;
 use dlock_core::{Driver, locked};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, SystemTime};
