@@ -1,8 +1,9 @@
 //! [`AnySessionStore`]: a type-erased session store.
 
 use async_trait::async_trait;
-use dlock_core::session::{Queue, QueueEntry, SessionStore};
-use dlock_core::{Clock, LockKey, Request, Result};
+use dlock_core::backend::Request;
+use dlock_core::backend::session::{Queue, QueueEntry, SessionStore};
+use dlock_core::{Clock, LockKey, Result};
 use futures_util::future::BoxFuture;
 use std::fmt;
 use std::sync::Arc;

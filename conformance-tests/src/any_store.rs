@@ -1,11 +1,11 @@
 //! [`AnyRecordStore`] and [`AnyPurge`]: type-erased record stores.
 
 use async_trait::async_trait;
-use dlock_core::backend::NoteStore;
-use dlock_core::record::{
+use dlock_core::backend::record::{
     Change, ClockReading, HandOver, Purge, Record, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
 };
-use dlock_core::{Capabilities, Clock, Diagnosis, HolderId, LockKey, Moment, Result};
+use dlock_core::backend::{Capabilities, NoteStore};
+use dlock_core::{Clock, Diagnosis, HolderId, LockKey, Moment, Result};
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
 use std::any::Any;
@@ -204,7 +204,7 @@ impl<S: RecordStore> RecordStore for Erased<S> {
         None
     }
 
-    fn gates(&self) -> Option<&dyn dlock_core::record::gate::Gates<AnyVersion>> {
+    fn gates(&self) -> Option<&dyn dlock_core::backend::record::gate::Gates<AnyVersion>> {
         None
     }
 

@@ -3,11 +3,11 @@
 use crate::Proxy;
 use crate::any_store::{AnyRecordStore, AnyVersion};
 use async_trait::async_trait;
-use dlock_core::backend::{Note, NoteStore};
-use dlock_core::record::{
+use dlock_core::backend::record::{
     Change, ClockReading, HandOver, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
 };
-use dlock_core::{Capabilities, Clock, Diagnosis, Error, ErrorKind, HolderId, LockKey, Moment, Result};
+use dlock_core::backend::{Capabilities, Note, NoteStore};
+use dlock_core::{Clock, Diagnosis, Error, ErrorKind, HolderId, LockKey, Moment, Result};
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt};
@@ -164,7 +164,7 @@ impl RecordStore for BehindProxy {
         None
     }
 
-    fn gates(&self) -> Option<&dyn dlock_core::record::gate::Gates<AnyVersion>> {
+    fn gates(&self) -> Option<&dyn dlock_core::backend::record::gate::Gates<AnyVersion>> {
         None
     }
 

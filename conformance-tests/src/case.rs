@@ -4,7 +4,7 @@ use crate::Fault;
 use crate::context::CaseContext;
 use crate::step::Step;
 use crate::unchecked::{Gap, does_not_apply, stop};
-use dlock_core::{Capabilities, Lifetime, Wake};
+use dlock_core::backend::{Capabilities, Lifetime, Wake};
 use futures_util::future::LocalBoxFuture;
 use std::time::Duration;
 

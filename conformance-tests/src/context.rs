@@ -9,10 +9,8 @@ use crate::proxy::Requests;
 use crate::step::Step;
 use crate::unchecked::does_not_apply;
 use crate::{Fault, Harness, Proxy};
-use dlock_core::{
-    Attempt, Capabilities, Clock, HolderId, HolderInfo, Lease, Lifetime, LockBackend, LockInfo, LockKey, Locks,
-    LocksBuilder, LostCause, Moment, Release, Request, Result, Ttl, Wake,
-};
+use dlock_core::backend::{Attempt, Capabilities, Lease, Lifetime, LockBackend, Release, Request, Wake};
+use dlock_core::{Clock, HolderId, HolderInfo, LockInfo, LockKey, Locks, LocksBuilder, LostCause, Moment, Result, Ttl};
 use futures_util::TryStreamExt;
 use std::sync::Arc;
 use std::time::Duration;

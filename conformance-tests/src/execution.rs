@@ -11,7 +11,7 @@ use crate::starvation::Starvation;
 use crate::step::Step;
 use crate::unchecked::{Gap, Notes};
 use crate::{Case, CaseResult, Harness, Outcome};
-use dlock_core::{Cancel, Capabilities};
+use dlock_core::backend::{Cancel, Capabilities};
 use futures_util::StreamExt;
 use std::io::Write;
 use std::panic::AssertUnwindSafe;
@@ -258,7 +258,7 @@ fn on_own_thread<T: Send + 'static>(
 mod tests {
     use super::*;
     use crate::delay::late;
-    use dlock_core::LockBackend;
+    use dlock_core::backend::LockBackend;
     use dlock_core::memory::Memory;
     use futures_util::future::LocalBoxFuture;
 

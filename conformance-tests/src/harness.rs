@@ -6,7 +6,8 @@ use crate::any_store::{AnyPurge, AnyRecordStore};
 use crate::behind_proxy::connect_through_proxy;
 use crate::unchecked::not_checked;
 use async_trait::async_trait;
-use dlock_core::{Error, ErrorKind, LockBackend, LockKey, Result};
+use dlock_core::backend::LockBackend;
+use dlock_core::{Error, ErrorKind, LockKey, Result};
 use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,8 +26,8 @@ pub enum Fault {
     Restart,
     /// The harness implements [`Harness::lose_data`].
     LoseData,
-    /// The harness implements [`Harness::purge`]. This does not test the trait [`Purge`](dlock_core::record::Purge),
-    /// which needs [`Harness::purging_store`].
+    /// The harness implements [`Harness::purge`]. This does not test the trait
+    /// [`Purge`](dlock_core::backend::record::Purge), which needs [`Harness::purging_store`].
     Purge,
     /// The harness implements [`Harness::put_garbage`] and [`Harness::raw`].
     Garbage,
@@ -39,8 +40,8 @@ pub enum Fault {
     /// The harness implements [`Harness::end_session`].
     EndSession,
     /// After [`Harness::crash`], the store ends the client's session within
-    /// [`Capabilities::expires_within`](dlock_core::Capabilities::expires_within). Only backends with sessions need
-    /// this.
+    /// [`Capabilities::expires_within`](dlock_core::backend::Capabilities::expires_within). Only backends with sessions
+    /// need this.
     Death,
     /// The harness implements [`Harness::proxy`] and [`Harness::proxied_client`].
     Proxy,
@@ -148,8 +149,8 @@ pub trait Harness: Debug + Send + Sync + 'static {
     }
 
     /// Counts the keys, rows, nodes and queue entries of all locks whose key begins with `prefix`. Don't count
-    /// [idle records](dlock_core::record::Record::is_idle) or the ids of cancelled requests (rule R3). Also skip any
-    /// data that the store removes within ten seconds.
+    /// [idle records](dlock_core::backend::record::Record::is_idle) or the ids of cancelled requests (rule R3). Also
+    /// skip any data that the store removes within ten seconds.
     ///
     /// # Errors
     /// Fails if the number of entries can't be determined.
@@ -181,7 +182,7 @@ pub trait Harness: Debug + Send + Sync + 'static {
     }
 
     /// Connects a new client to the backend's record store, for example with `any_store(MyStore::connect(…))`. The
-    /// suite then also tests the [`RecordStore`](dlock_core::record::RecordStore) directly.
+    /// suite then also tests the [`RecordStore`](dlock_core::backend::record::RecordStore) directly.
     ///
     /// # Errors
     /// Fails if the client can't connect.
@@ -189,8 +190,8 @@ pub trait Harness: Debug + Send + Sync + 'static {
         Err(missing("record_store"))
     }
 
-    /// Connects a new client to a record store that implements [`Purge`](dlock_core::record::Purge), and returns
-    /// `Some(AnyPurge::new(store))`. With the default, `None`, the run reports that purging was not checked.
+    /// Connects a new client to a record store that implements [`Purge`](dlock_core::backend::record::Purge), and
+    /// returns `Some(AnyPurge::new(store))`. With the default, `None`, the run reports that purging was not checked.
     ///
     /// Each request must end within `op_timeout`. If `proxy` is given, connect through it, as
     /// [`Harness::proxied_client`] does. Only a harness that lists [`Fault::Proxy`] gets a proxy.
@@ -201,7 +202,7 @@ pub trait Harness: Debug + Send + Sync + 'static {
         Ok(None)
     }
 
-    /// Connects a new client to the backend's [`SessionStore`](dlock_core::session::SessionStore), and returns
+    /// Connects a new client to the backend's [`SessionStore`](dlock_core::backend::session::SessionStore), and returns
     /// `Some(AnySessionStore::new(store))`. The suite then calls `watch_hand_over` directly. With the default, `None`,
     /// the run reports that this method was not checked.
     ///

@@ -3,7 +3,8 @@
 //!
 //! ```no_run
 //! # use dlock_conformance::{Harness, run};
-//! # use dlock_core::{LockBackend, Result, memory::Memory};
+//! # use dlock_core::backend::LockBackend;
+//! # use dlock_core::{Result, memory::Memory};
 //! # use std::sync::Arc;
 //! #[derive(Debug)]
 //! struct Mine(Memory);
@@ -22,9 +23,9 @@
 //!
 //! If your store has a server, add `Fault::Proxy`, return [`Proxy::any_protocol`] from [`Harness::proxy`], and
 //! implement [`Harness::proxied_client`]. The suite then injects faults into your real connections. If your backend is
-//! a [`RecordStore`](dlock_core::record::RecordStore), also add `Fault::RecordStore` and implement
+//! a [`RecordStore`](dlock_core::backend::record::RecordStore), also add `Fault::RecordStore` and implement
 //! [`Harness::record_store`]. With [`Harness::refuse_writes`], the suite checks that your backend never mistakes an
-//! error of the store for a result. For a [`SessionStore`](dlock_core::session::SessionStore), implement
+//! error of the store for a result. For a [`SessionStore`](dlock_core::backend::session::SessionStore), implement
 //! [`Harness::session_store`].
 //!
 //! Each case is a test, named after its group and requirement, for example `tokens::grow_after_a_release`. A case is

@@ -4,7 +4,7 @@ use crate::execution::Execution;
 use crate::failure::DELAY;
 use crate::schedule::{self, Turn};
 use crate::{Case, Harness, cases};
-use dlock_core::Cancel;
+use dlock_core::backend::Cancel;
 use serde::Serialize;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;

@@ -7,7 +7,7 @@ use crate::report::{Outcome, Report};
 use crate::schedule::{self, Turn, is_named};
 use crate::unchecked::Gap;
 use crate::{Case, Harness, cases, worker};
-use dlock_core::{Cancel, Capabilities};
+use dlock_core::backend::{Cancel, Capabilities};
 use libtest_mimic::{Arguments, Completion, Failed, Trial};
 use std::io::Write;
 use std::process::ExitCode;

@@ -2,7 +2,7 @@
 
 use crate::Case;
 use crate::order::rank;
-use dlock_core::locked;
+use dlock_core::backend::locked;
 use std::sync::{Condvar, Mutex, PoisonError};
 
 /// The most cases that run at the same time.

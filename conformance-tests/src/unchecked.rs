@@ -1,7 +1,7 @@
 //! [`Notes`]: what a running case reports besides its failure, and [`Gap`]: why a case has no result.
 
 use crate::failure::Failure;
-use dlock_core::locked;
+use dlock_core::backend::locked;
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::path::Path;

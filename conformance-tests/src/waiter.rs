@@ -3,7 +3,8 @@
 use crate::context::{Client, PATIENCE, eventually, joined, now, repeat_time, sleep, within};
 use crate::delay::failed;
 use crate::step::Step;
-use dlock_core::{Attempt, Capabilities, Lease, Moment, Request};
+use dlock_core::Moment;
+use dlock_core::backend::{Attempt, Capabilities, Lease, Request};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;

@@ -145,8 +145,10 @@ fn shown_stores() -> Vec<String> {
         let limit = dlock_core::LocksBuilder::OP_TIMEOUT;
         assert!(format!("{:?}", records.client().await).contains(OWN_DEBUG));
         let backend = queues.client().await.unwrap();
-        let request = dlock_core::Request::new(dlock_core::LockKey::new("a").unwrap());
-        let dlock_core::Attempt::Acquired(lease) = backend.try_acquire(&request).await.unwrap() else { panic!() };
+        let request = dlock_core::backend::Request::new(dlock_core::LockKey::new("a").unwrap());
+        let dlock_core::backend::Attempt::Acquired(lease) = backend.try_acquire(&request).await.unwrap() else {
+            panic!()
+        };
         assert!(format!("{backend:?}").contains("sessions: [Session { id: "), "{backend:?}");
         [
             format!("{:?}", records.record_store().await.unwrap()),
@@ -167,7 +169,7 @@ struct CannotConnect;
 
 #[async_trait::async_trait]
 impl Harness for CannotConnect {
-    async fn client(&self) -> dlock_core::Result<Arc<dyn dlock_core::LockBackend>> {
+    async fn client(&self) -> dlock_core::Result<Arc<dyn dlock_core::backend::LockBackend>> {
         Err(dlock_core::Error::new(dlock_core::ErrorKind::Unavailable, "the port is closed"))
     }
 }

@@ -2,9 +2,10 @@
 
 use async_trait::async_trait;
 use dlock_conformance::{AnyRecordStore, Fault, Harness, any_store, run};
+use dlock_core::backend::LockBackend;
+use dlock_core::backend::record::RecordStore;
 use dlock_core::memory::Memory;
-use dlock_core::record::RecordStore;
-use dlock_core::{LockBackend, LockKey, Result};
+use dlock_core::{LockKey, Result};
 use futures_util::TryStreamExt;
 use std::process::ExitCode;
 use std::sync::Arc;

@@ -491,7 +491,7 @@ impl RunArgs {
 }
 
 fn duration(text: &str) -> Result<Duration, String> {
-    dlocks::input::parse_duration(text).map_err(|error| error.to_string())
+    dlocks::backend::input::parse_duration(text).map_err(|error| error.to_string())
 }
 
 fn attempts(text: &str) -> Result<u32, &'static str> {

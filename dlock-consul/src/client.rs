@@ -3,8 +3,8 @@
 use crate::config::Settings;
 use crate::error::{Scope, from_reply, not_from_consul};
 use crate::txn::{KeyValue, Operation, Refusal, TxnReply};
-use dlock_core::backend::{first_success, healthier_host};
-use dlock_core::{Clock, Diagnosis, Effect, Error, ErrorKind, Moment, Result, locked};
+use dlock_core::backend::{first_success, healthier_host, locked};
+use dlock_core::{Clock, Diagnosis, Effect, Error, ErrorKind, Moment, Result};
 use dlock_http::http::header::AUTHORIZATION;
 use dlock_http::http::{HeaderValue, Method, Request, StatusCode, Uri};
 use dlock_http::{Bytes, HttpClient, Proxy, Reply};

@@ -2,7 +2,7 @@
 
 use crate::variables::Variables;
 use dlock_core::backend::input::{Secret, TlsOptions};
-use dlock_core::session::EntryNames;
+use dlock_core::backend::session::EntryNames;
 use dlock_core::{Config, Error, Result, StoreUrl, Ttl};
 use dlock_http::http::HeaderValue;
 use std::fmt;
@@ -125,8 +125,7 @@ impl fmt::Debug for Settings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dlock_core::ErrorKind;
-    use dlock_core::LockKey;
+    use dlock_core::{ErrorKind, LockKey};
 
     fn read(url: &str) -> Result<Settings> {
         Settings::read_with(&crate::driver().translate(&url.parse().unwrap())?, |_| None)

@@ -7,7 +7,7 @@
 use crate::client::ConsulClient;
 use crate::session::{ConsulLockState, ConsulSession};
 use crate::txn::{KeyValue, Operation};
-use dlock_core::session::{EntryNames, QueueEntry};
+use dlock_core::backend::session::{EntryNames, QueueEntry};
 use dlock_core::{Error, ErrorKind, HolderId, Mode, Result};
 
 const NAME: &str = ".lock";

@@ -3,7 +3,7 @@
 use crate::queues::{Queues, refused};
 use crate::session::ConsulSession;
 use crate::txn::Operation;
-use dlock_core::session::EntryMove;
+use dlock_core::backend::session::EntryMove;
 use dlock_core::{Effect, HolderId, Result};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -2,8 +2,8 @@
 
 use crate::client::ConsulClient;
 use async_trait::async_trait;
+use dlock_core::backend::session::EntryNames;
 use dlock_core::backend::{Note, NoteStore};
-use dlock_core::session::EntryNames;
 use dlock_core::{Error, LockKey, Result};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};

@@ -6,8 +6,9 @@ use crate::consul_lock::{self, KeyHolder};
 use crate::error::{Scope, from_reply, is_session_gone};
 use crate::session::{ConsulLockState, ConsulSession};
 use crate::txn::{KeyValue, Operation, Refusal};
-use dlock_core::session::{EntryMetadata, EntryNames, Queue, QueueEntry};
-use dlock_core::{Effect, Error, ErrorKind, HolderId, LockKey, Mode, Request, Result};
+use dlock_core::backend::Request;
+use dlock_core::backend::session::{EntryMetadata, EntryNames, Queue, QueueEntry};
+use dlock_core::{Effect, Error, ErrorKind, HolderId, LockKey, Mode, Result};
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -352,8 +353,8 @@ fn hidden_entry(scope: &Scope) -> Error {
 mod tests {
     use super::*;
     use crate::store::ConsulStore;
-    use dlock_core::Standing;
-    use dlock_core::session::SessionStore;
+    use dlock_core::backend::Standing;
+    use dlock_core::backend::session::SessionStore;
     use dlock_fixtures::ConsulServer;
     use std::time::Duration;
 

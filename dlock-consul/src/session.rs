@@ -1,8 +1,8 @@
 //! [`ConsulSession`]: a Consul session and its queue entries.
 
 use crate::txn::KeyValue;
-use dlock_core::session::QueueEntry;
-use dlock_core::{Cancel, locked};
+use dlock_core::backend::session::QueueEntry;
+use dlock_core::backend::{Cancel, locked};
 use std::collections::HashMap;
 use std::fmt;
 use std::sync::Mutex;

@@ -2,8 +2,9 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use dlock_core::backend::Host;
 use dlock_core::backend::input::{Secret, TlsOptions, read_file};
-use dlock_core::{Error, Host, Result, StoreUrl};
+use dlock_core::{Error, Result, StoreUrl};
 use dlock_http::http::{HeaderValue, Uri};
 use std::path::Path;
 

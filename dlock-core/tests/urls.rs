@@ -4,9 +4,9 @@
 #[path = "../src/simulation/events.rs"]
 mod events;
 
-use dlock_core::backend::{Parameter, PathKind, Property, StoreTable};
-use dlock_core::input::{MAX_FILE_SIZE, read_file, read_secret};
-use dlock_core::{Config, Driver, Error, Registry, StoreUrl};
+use dlock_core::backend::input::{MAX_FILE_SIZE, read_file, read_secret};
+use dlock_core::backend::{Driver, Parameter, PathKind, Property, StoreTable};
+use dlock_core::{Config, Error, Registry, StoreUrl};
 use futures_util::FutureExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -336,7 +336,8 @@ async fn driver_learns_the_prefix_and_that_the_client_only_looks() {
 
 #[test]
 fn client_that_only_looks_checks_purge_after_and_purges_nothing() {
-    let after = |text| dlock_core::record::Purger::after_of(&url(&format!("zk://h?purge_after={text}")).read_only());
+    let after =
+        |text| dlock_core::backend::record::Purger::after_of(&url(&format!("zk://h?purge_after={text}")).read_only());
     assert_eq!(after("30d").unwrap(), None);
     assert!(after("30s").is_err() && after("soon").is_err());
 }
@@ -470,8 +471,8 @@ fn no_message_shows_a_secret_from_a_file() {
         let mut shown = format!("{:?} {:?}", StoreUrl::from_file(file.path()), read_secret("it", file.path()).err());
         #[cfg(feature = "tls")]
         for options in [
-            dlock_core::input::TlsOptions::default().with_ca("it", &text),
-            dlock_core::input::TlsOptions::default().with_identity(("it", &text), ("it", &text)),
+            dlock_core::backend::input::TlsOptions::default().with_ca("it", &text),
+            dlock_core::backend::input::TlsOptions::default().with_identity(("it", &text), ("it", &text)),
         ] {
             shown.push_str(&format!("{options:?}"));
         }

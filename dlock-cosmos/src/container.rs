@@ -3,8 +3,9 @@
 use crate::config::{POLLING, Settings};
 use crate::credentials::{Credentials, resource};
 use crate::error::{Status, is_container_missing, refusal, unexpected_reply};
-use dlock_core::record::{ClockReading, retry_throttled};
-use dlock_core::{Clock, Error, ErrorKind, Moment, Result, StoreUrl, locked};
+use dlock_core::backend::locked;
+use dlock_core::backend::record::{ClockReading, retry_throttled};
+use dlock_core::{Clock, Error, ErrorKind, Moment, Result, StoreUrl};
 use dlock_http::http::header::AUTHORIZATION;
 use dlock_http::http::{Method, Request, StatusCode};
 use dlock_http::{HttpClient, Pauses, Proxy, Reply, Tls};

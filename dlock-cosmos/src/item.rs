@@ -1,6 +1,6 @@
 //! The items that store locks.
 
-use dlock_core::record::{ClockReading, Record, Snapshot};
+use dlock_core::backend::record::{ClockReading, Record, Snapshot};
 use dlock_core::{Error, ErrorKind, LockKey, Result};
 use serde_json::{Value, json};
 

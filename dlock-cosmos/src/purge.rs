@@ -4,7 +4,7 @@ use crate::item::{id_of, snapshot};
 use crate::setup::check_once;
 use crate::store::CosmosStore;
 use async_trait::async_trait;
-use dlock_core::record::{ClockReading, Purge, Snapshot};
+use dlock_core::backend::record::{ClockReading, Purge, Snapshot};
 use dlock_core::{LockKey, Result};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};

@@ -1,7 +1,8 @@
 //! The settings in a `dynamodb:` URL.
 
-use dlock_core::record::{Polling, Purger};
-use dlock_core::{Capabilities, Config, Error, Result, StoreUrl};
+use dlock_core::backend::Capabilities;
+use dlock_core::backend::record::{Polling, Purger};
+use dlock_core::{Config, Error, Result, StoreUrl};
 use std::time::Duration;
 
 #[derive(Clone, Debug)]

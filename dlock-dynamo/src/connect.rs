@@ -8,8 +8,9 @@ use crate::urls::TABLE;
 use async_trait::async_trait;
 use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::config::{ProvideCredentials, SharedCredentialsProvider};
-use dlock_core::record::{Connect, Purger};
-use dlock_core::{Capabilities, Driver, LockBackend, Result, StoreUrl};
+use dlock_core::backend::record::{Connect, Purger};
+use dlock_core::backend::{Capabilities, Driver, LockBackend};
+use dlock_core::{Result, StoreUrl};
 use futures_util::FutureExt;
 use std::sync::Arc;
 

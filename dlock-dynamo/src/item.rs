@@ -4,7 +4,7 @@ use crate::error::corrupt;
 use crate::schema::KEY;
 use aws_sdk_dynamodb::primitives::{DateTime, DateTimeFormat};
 use aws_sdk_dynamodb::types::AttributeValue;
-use dlock_core::record::{ClockReading, Record, Snapshot};
+use dlock_core::backend::record::{ClockReading, Record, Snapshot};
 use dlock_core::{Error, ErrorKind, LockKey, Result};
 use std::collections::HashMap;
 use std::time::SystemTime;

@@ -6,7 +6,7 @@ use crate::schema::KEY;
 use crate::store::DynamoStore;
 use async_trait::async_trait;
 use aws_sdk_dynamodb::types::AttributeValue;
-use dlock_core::record::{Purge, Purger, Snapshot};
+use dlock_core::backend::record::{Purge, Purger, Snapshot};
 use dlock_core::{LockKey, Result};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};

@@ -12,7 +12,7 @@ use aws_sdk_dynamodb::config::{ConfigBag, Credentials, Intercept, RuntimeCompone
 use aws_sdk_dynamodb::error::{BoxError, SdkError};
 use aws_sdk_dynamodb::primitives::{DateTime, DateTimeFormat};
 use aws_smithy_async::time::TimeSource;
-use dlock_core::record::{ClockReading, retry_throttled};
+use dlock_core::backend::record::{ClockReading, retry_throttled};
 use dlock_core::{Clock, Error, Moment, Result};
 use dlock_http::{CredentialCache, Pauses};
 use std::sync::atomic::{AtomicI64, Ordering};

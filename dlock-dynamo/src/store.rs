@@ -9,9 +9,9 @@ use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::error::SdkError;
 use aws_sdk_dynamodb::operation::put_item::{PutItemError, PutItemOutput};
 use aws_sdk_dynamodb::types::{AttributeValue, ReturnValuesOnConditionCheckFailure};
-use dlock_core::backend::{NoteStore, random_id};
-use dlock_core::record::{Change, ClockReading, Purger, RecordBackend, RecordStore, Snapshot, SwapOutcome};
-use dlock_core::{Capabilities, Clock, Error, HolderId, LockKey, Moment, Result};
+use dlock_core::backend::record::{Change, ClockReading, Purger, RecordBackend, RecordStore, Snapshot, SwapOutcome};
+use dlock_core::backend::{Capabilities, NoteStore, random_id};
+use dlock_core::{Clock, Error, HolderId, LockKey, Moment, Result};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use std::future::ready;
@@ -116,7 +116,7 @@ impl DynamoStore {
     }
 }
 
-impl dlock_core::record::HasNew for DynamoStore {}
+impl dlock_core::backend::record::HasNew for DynamoStore {}
 
 #[async_trait]
 impl RecordStore for DynamoStore {

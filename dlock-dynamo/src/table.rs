@@ -10,7 +10,8 @@ use aws_sdk_dynamodb::types::{
     AttributeDefinition, AttributeValue, BillingMode, KeySchemaElement, KeyType, MultiRegionConsistency,
     ScalarAttributeType,
 };
-use dlock_core::{Error, ErrorKind, Moment, Result, backoff};
+use dlock_core::backend::backoff;
+use dlock_core::{Error, ErrorKind, Moment, Result};
 use std::time::Duration;
 
 /// A key that can't belong to a lock, because lock names can't contain control characters.

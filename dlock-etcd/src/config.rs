@@ -2,7 +2,7 @@
 
 use crate::connection::Members;
 use crate::login::Login;
-use dlock_core::session::EntryNames;
+use dlock_core::backend::session::EntryNames;
 use dlock_core::{Config, Error, Result, StoreUrl};
 use etcd_client::ConnectOptions;
 use std::sync::Arc;
@@ -31,8 +31,8 @@ impl Settings {
                 "an etcd URL needs a host; write etcd://host:2379 or etcd://h1:2379,h2:2379/root-path",
             ));
         }
-        let endpoint = |host: &dlock_core::Host| {
-            let host = dlock_core::Host { port: Some(host.port.unwrap_or(PORT)), ..host.clone() };
+        let endpoint = |host: &dlock_core::backend::Host| {
+            let host = dlock_core::backend::Host { port: Some(host.port.unwrap_or(PORT)), ..host.clone() };
             format!("{}://{host}", if tls { "https" } else { "http" })
         };
         let prefix = url.path().strip_prefix('/').unwrap_or_default().trim_end_matches('/');
@@ -61,8 +61,7 @@ impl Settings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dlock_core::ErrorKind;
-    use dlock_core::LockKey;
+    use dlock_core::{ErrorKind, LockKey};
 
     fn read(url: &str) -> Result<Settings> {
         Settings::read(&crate::driver().translate(&url.parse().unwrap())?)

@@ -2,8 +2,8 @@
 
 use crate::error::{from_etcd, is_from_server};
 use crate::login::{Credentials, Login, User};
-use dlock_core::backend::{first_success, healthier_host, random_id};
-use dlock_core::{Clock, Moment, Result, locked};
+use dlock_core::backend::{first_success, healthier_host, locked, random_id};
+use dlock_core::{Clock, Moment, Result};
 use etcd_client::{Client, ConnectOptions, GetOptions};
 use std::pin::pin;
 use std::sync::atomic::AtomicBool;

@@ -3,8 +3,8 @@
 use crate::error::from_etcd;
 use crate::requests::Requests;
 use async_trait::async_trait;
+use dlock_core::backend::session::EntryNames;
 use dlock_core::backend::{Note, NoteStore};
-use dlock_core::session::EntryNames;
 use dlock_core::{Error, LockKey, Result};
 use etcd_client::{Compare, CompareOp, GetOptions, Txn, TxnOp};
 use futures_core::stream::BoxStream;

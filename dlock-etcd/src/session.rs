@@ -1,7 +1,8 @@
 //! [`EtcdSession`]: the client's view of an etcd lease.
 
 use crate::error::{LEASE_GONE, from_etcd, is_lease_gone};
-use dlock_core::{Cancel, Result};
+use dlock_core::Result;
+use dlock_core::backend::Cancel;
 use etcd_client::{Client, Error as EtcdError, LeaseKeepAliveStream, LeaseKeeper};
 use std::collections::HashSet;
 use std::fmt;

@@ -3,7 +3,8 @@
 use crate::connection::Connection;
 use crate::error::{from_etcd, is_token_refused};
 use crate::requests::{LONGEST, Requests};
-use dlock_core::{Clock, Error, ErrorKind, Result, locked};
+use dlock_core::backend::locked;
+use dlock_core::{Clock, Error, ErrorKind, Result};
 use etcd_client::{
     Compare, CompareOp, Error as EtcdError, EventType, ResponseHeader, Txn, WatchOptions, WatchResponse,
 };
@@ -116,7 +117,7 @@ impl Drop for StopOnDrop {
 async fn run(requests: Requests, mut commands: mpsc::UnboundedReceiver<Command>) {
     let Requests { connection, op_timeout } = &requests;
     let clock = Clock::system();
-    let mut pauses = dlock_core::backoff();
+    let mut pauses = dlock_core::backend::backoff();
     while let Some(command) = commands.recv().await {
         // The watches of a broken stream have already ended.
         let Command::Start(first) = command else { continue };
@@ -135,7 +136,7 @@ async fn run(requests: Requests, mut commands: mpsc::UnboundedReceiver<Command>)
             connection.reload(opened);
         }
         if clock.now().since(opened) > WORKING {
-            pauses = dlock_core::backoff();
+            pauses = dlock_core::backend::backoff();
         }
         clock.sleep(pauses.next().unwrap_or_default()).await;
     }

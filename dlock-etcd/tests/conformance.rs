@@ -4,8 +4,9 @@
 use async_trait::async_trait;
 use dlock_conformance::proxy::Framing;
 use dlock_conformance::{AnySessionStore, Fault, Harness, Proxy, run};
-use dlock_core::session::SessionStore;
-use dlock_core::{LockBackend, LockKey, Result};
+use dlock_core::backend::LockBackend;
+use dlock_core::backend::session::SessionStore;
+use dlock_core::{LockKey, Result};
 use dlock_etcd::{EtcdBackend, EtcdStore};
 use dlock_fixtures::EtcdServer;
 use etcd_client::{AlarmAction, AlarmType, Client};

@@ -2,7 +2,7 @@
 
 use crate::config::Settings;
 use crate::error::{Refusal, unexpected_reply};
-use dlock_core::record::{ClockReading, StoreTime, retry_throttled};
+use dlock_core::backend::record::{ClockReading, StoreTime, retry_throttled};
 use dlock_core::{Clock, Error, Moment, Result};
 use dlock_http::http::header::{AUTHORIZATION, CONTENT_TYPE};
 use dlock_http::http::{HeaderMap, Request};

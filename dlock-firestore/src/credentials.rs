@@ -3,7 +3,7 @@
 use crate::config::Settings;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use dlock_core::input::private_key;
+use dlock_core::backend::input::private_key;
 use dlock_core::{Clock, Error, ErrorKind, Result};
 use dlock_credentials::google::{CredentialsFile, metadata_tokens};
 use dlock_http::{AccessToken, CredentialCache, Fetched};

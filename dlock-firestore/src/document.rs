@@ -1,6 +1,6 @@
 //! The documents that store locks, and the JSON bodies of requests and replies.
 
-use dlock_core::record::{ClockReading, Snapshot};
+use dlock_core::backend::record::{ClockReading, Snapshot};
 use dlock_core::{Error, ErrorKind, LockKey, Result};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -126,7 +126,7 @@ pub(crate) fn first_id(prefix: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dlock_core::record::Record;
+    use dlock_core::backend::record::Record;
 
     #[test]
     fn each_key_has_its_own_valid_id() {

@@ -3,7 +3,7 @@
 use crate::document::{Document, id_of};
 use crate::store::FirestoreStore;
 use async_trait::async_trait;
-use dlock_core::record::{ClockReading, Purge, Snapshot};
+use dlock_core::backend::record::{ClockReading, Purge, Snapshot};
 use dlock_core::{LockKey, Result};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};

@@ -7,11 +7,11 @@ use crate::document::{
 };
 use crate::error::Refusal;
 use async_trait::async_trait;
-use dlock_core::backend::NoteStore;
-use dlock_core::record::{
+use dlock_core::backend::record::{
     Change, ClockReading, MAX_QUEUE, Polling, Purger, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome,
 };
-use dlock_core::{Capabilities, Clock, Effect, Error, ErrorKind, HolderId, LockKey, Moment, Result};
+use dlock_core::backend::{Capabilities, NoteStore};
+use dlock_core::{Clock, Effect, Error, ErrorKind, HolderId, LockKey, Moment, Result};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};

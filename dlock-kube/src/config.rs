@@ -1,9 +1,10 @@
 //! The settings in a `kube:` URL.
 
 use crate::lease::is_name;
+use dlock_core::backend::Capabilities;
 use dlock_core::backend::input::TlsOptions;
-use dlock_core::record::{Polling, Purger};
-use dlock_core::{Capabilities, Config, Error, Result, StoreUrl};
+use dlock_core::backend::record::{Polling, Purger};
+use dlock_core::{Config, Error, Result, StoreUrl};
 use std::path::PathBuf;
 use std::time::Duration;
 

@@ -7,9 +7,9 @@ use crate::error::is_from_server;
 use crate::store::{KubeBackend, KubeStore, StoreInner};
 use crate::urls::TABLE;
 use async_trait::async_trait;
-use dlock_core::backend::retry_connect;
-use dlock_core::record::{Connect, Purger};
-use dlock_core::{Capabilities, Clock, Driver, Error, ErrorKind, LockBackend, Result, StoreUrl};
+use dlock_core::backend::record::{Connect, Purger};
+use dlock_core::backend::{Capabilities, Driver, LockBackend, retry_connect};
+use dlock_core::{Clock, Error, ErrorKind, Result, StoreUrl};
 use futures_util::FutureExt;
 use std::sync::Arc;
 

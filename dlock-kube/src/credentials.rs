@@ -2,8 +2,9 @@
 
 use crate::login::{Login, authorization, denied};
 use crate::renewal::Renewal;
-use dlock_core::input::read_file;
-use dlock_core::{Clock, Moment, Result, locked};
+use dlock_core::backend::input::read_file;
+use dlock_core::backend::locked;
+use dlock_core::{Clock, Moment, Result};
 use dlock_http::http::HeaderValue;
 use std::fmt;
 use std::path::PathBuf;

@@ -11,7 +11,7 @@
 //! Every cluster has Leases, while a custom resource would have to be installed. A write replaces the whole Lease,
 //! because a merge patch of a large record costs the API server more.
 
-use dlock_core::record::{Change, ClockReading, Entry, Holder, Record, Snapshot, StoreTime};
+use dlock_core::backend::record::{Change, ClockReading, Entry, Holder, Record, Snapshot, StoreTime};
 use dlock_core::{HolderId, LockKey, Mode, Result};
 use ring::digest::{SHA256, digest};
 use serde::Deserialize;
@@ -221,7 +221,7 @@ fn describe_holder(spec: &mut Value, record: &Record) {
 mod tests {
     use super::*;
     use dlock_core::Moment;
-    use dlock_core::record::Waiter;
+    use dlock_core::backend::record::Waiter;
 
     fn key(key: &str) -> LockKey {
         LockKey::new(key).unwrap()

@@ -26,5 +26,5 @@ pub use lease::LeaseObject;
 pub use store::{KubeBackend, KubeStore};
 
 #[doc(hidden)]
-#[deprecated(note = "use `LeaseObject`; this type is not a `dlock_core::Lease`")]
+#[deprecated(note = "use `LeaseObject`; this type is not a `dlock_core::backend::Lease`")]
 pub type Lease = LeaseObject;

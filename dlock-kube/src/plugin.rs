@@ -2,7 +2,7 @@
 
 use crate::kubeconfig_files::{list, text};
 use crate::login::{Login, authorization, denied};
-use dlock_core::input::TlsOptions;
+use dlock_core::backend::input::TlsOptions;
 use dlock_core::{Clock, Result};
 use serde_json::{Value, json};
 use std::io::IsTerminal;

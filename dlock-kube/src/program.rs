@@ -53,7 +53,7 @@ pub(crate) async fn run(command: &mut Command, hint: &str) -> Result<Value> {
         );
     }
     // Leave out the source of this error, because it could contain secrets from the output.
-    serde_json::from_str(&dlock_core::input::decode(&output.stdout))
+    serde_json::from_str(&dlock_core::backend::input::decode(&output.stdout))
         .map_err(|_| denied(format!("the output of `{name}` is not JSON")))
 }
 

@@ -4,7 +4,7 @@ use crate::error::is_not_found;
 use crate::lease::{LeaseObject, name_of};
 use crate::store::{Found, KubeStore};
 use async_trait::async_trait;
-use dlock_core::record::{Purge, Snapshot};
+use dlock_core::backend::record::{Purge, Snapshot};
 use dlock_core::{LockKey, Result};
 use dlock_http::http::{Method, StatusCode};
 use futures_core::stream::BoxStream;

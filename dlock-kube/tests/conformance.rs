@@ -4,8 +4,9 @@
 use async_trait::async_trait;
 use dlock_conformance::proxy::Framing;
 use dlock_conformance::{AnyPurge, AnyRecordStore, Fault, Harness, Proxy, any_store, run};
-use dlock_core::record::RecordStore;
-use dlock_core::{LockBackend, LockKey, Result};
+use dlock_core::backend::LockBackend;
+use dlock_core::backend::record::RecordStore;
+use dlock_core::{LockKey, Result};
 use dlock_fixtures::{Gateway, HttpRequest, KubeServer};
 use dlock_kube::{KubeBackend, KubeStore};
 use futures_util::StreamExt;

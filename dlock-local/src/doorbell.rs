@@ -5,7 +5,7 @@
 //! costs time.
 
 use dlock_core::HolderId;
-use dlock_core::record::WaiterNotifier;
+use dlock_core::backend::record::WaiterNotifier;
 use std::fs::{File, Permissions};
 use std::io;
 use std::os::fd::AsRawFd;
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
     use crate::liveness::LivenessFile;
     use crate::{LocalBackend, LocalStore};
-    use dlock_core::record::{Change, RecordStore, Waiter};
+    use dlock_core::backend::record::{Change, RecordStore, Waiter};
     use dlock_core::{Locks, Moment};
     use std::time::Duration;
 

@@ -11,7 +11,8 @@
 //! get a shared lock on its file. Several processes can run this check at the same time.
 
 use crate::fork::OwnFile;
-use dlock_core::{Clock, Error, ErrorKind, HolderId, Moment, Result, locked};
+use dlock_core::backend::locked;
+use dlock_core::{Clock, Error, ErrorKind, HolderId, Moment, Result};
 use std::collections::HashMap;
 use std::fs::{DirEntry, File, Permissions, TryLockError};
 use std::io;

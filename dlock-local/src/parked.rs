@@ -3,7 +3,7 @@
 //! Expiry times count from the boot. A parked lock can outlive the boot, and a time namespace shifts the count.
 
 use dlock_core::HolderInfo;
-use dlock_core::record::{ClockReading, Holder, StoreTime};
+use dlock_core::backend::record::{ClockReading, Holder, StoreTime};
 use std::time::Duration;
 
 /// The clock of one process.
@@ -91,7 +91,7 @@ fn is_finished_job(holder: &Holder) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dlock_core::record::Entry;
+    use dlock_core::backend::record::Entry;
     use dlock_core::{HolderId, Mode, Moment};
 
     const SECOND: u64 = 1_000_000;

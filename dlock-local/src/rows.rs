@@ -2,7 +2,7 @@
 
 use crate::error::{JobError, JobResult};
 use dlock_core::LockKey;
-use dlock_core::record::{Change, Record, SwapOutcome};
+use dlock_core::backend::record::{Change, Record, SwapOutcome};
 use rusqlite::{Connection, OptionalExtension, TransactionBehavior, params};
 
 pub(crate) fn read_row(connection: &Connection, key: &LockKey) -> rusqlite::Result<Option<(i64, String)>> {

@@ -8,14 +8,11 @@ use crate::lock_file::{Access, LockFile};
 use crate::notes::Notes;
 use crate::rows::{read_row, try_write, write, write_queue};
 use async_trait::async_trait;
-use dlock_core::backend::NoteStore;
-use dlock_core::record::{
+use dlock_core::backend::record::{
     Change, ClockReading, Connect, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
 };
-use dlock_core::{
-    Capabilities, Clock, Error, ErrorKind, HolderId, InspectFields, LockKey, Moment, Result, StoreUrl, TokenSurvives,
-    Ttl, TtlRange, Wake, locked,
-};
+use dlock_core::backend::{Capabilities, InspectFields, NoteStore, TokenSurvives, TtlRange, Wake, locked};
+use dlock_core::{Clock, Error, ErrorKind, HolderId, LockKey, Moment, Result, StoreUrl, Ttl};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
 use rusqlite::Connection;
@@ -140,7 +137,7 @@ impl LocalStore {
 }
 
 #[async_trait]
-impl dlock_core::record::HasOpen for LocalStore {
+impl dlock_core::backend::record::HasOpen for LocalStore {
     async fn open_file(path: &Path) -> Result<Self> {
         Self::open(path).await
     }

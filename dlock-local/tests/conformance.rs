@@ -3,7 +3,8 @@
 
 use async_trait::async_trait;
 use dlock_conformance::{AnyRecordStore, Fault, Harness, any_store, run};
-use dlock_core::{LockBackend, LockKey, Result};
+use dlock_core::backend::LockBackend;
+use dlock_core::{LockKey, Result};
 use dlock_local::{LocalBackend, LocalStore};
 use rusqlite::{Connection, params};
 use std::path::PathBuf;

@@ -3,8 +3,9 @@
 
 mod forks;
 
-use dlock_core::record::{Record, StoreTime};
-use dlock_core::{Clock, Config, ErrorKind, LockBackend, Locks, Registry};
+use dlock_core::backend::LockBackend;
+use dlock_core::backend::record::{Record, StoreTime};
+use dlock_core::{Clock, Config, ErrorKind, Locks, Registry};
 use dlock_local::{LocalBackend, LocalStore};
 use rusqlite::Connection;
 use std::os::unix::fs::MetadataExt;
@@ -137,7 +138,7 @@ fn round_hash(round: u64) -> u32 {
 }
 
 /// Applies `change` to the stored entry of the lock's holder.
-fn change_holder(path: &Path, key: &str, change: impl FnOnce(&mut dlock_core::record::Holder)) {
+fn change_holder(path: &Path, key: &str, change: impl FnOnce(&mut dlock_core::backend::record::Holder)) {
     let sql = Connection::open(path).unwrap();
     let text: String = sql.query_row("SELECT record FROM locks WHERE key = ?1", [key], |row| row.get(0)).unwrap();
     let mut record = Record::decode(text.as_bytes()).unwrap();

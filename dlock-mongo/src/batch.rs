@@ -6,7 +6,7 @@
 
 use crate::collection::{Collection, new_id};
 use crate::error::{DUPLICATE_KEY, FAILED_CONVERSION, failed_statements, strange_reply};
-use dlock_core::record::Change;
+use dlock_core::backend::record::Change;
 use dlock_core::{Moment, Result};
 use mongodb::bson::{Document, doc};
 

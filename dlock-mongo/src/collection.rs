@@ -10,7 +10,7 @@ use crate::deployment::{Deployment, Reply};
 use crate::error::{DUPLICATE_KEY, Failure, NO_LOGIN, NOT_AUTHORIZED, strange_reply};
 use crate::marks::Marks;
 use dlock_core::backend::random_id;
-use dlock_core::record::ClockReading;
+use dlock_core::backend::record::ClockReading;
 use dlock_core::{Effect, Error, ErrorKind, LockKey, Moment, Result};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};

@@ -6,8 +6,9 @@
 use crate::client::OwnClient;
 use crate::error::{Failure, check_write, no_answer, shut_down, strange_reply};
 use crate::settings::GRANULARITY;
-use dlock_core::record::{ClockReading, StoreTime};
-use dlock_core::{Clock, Effect, Error, ErrorKind, Moment, Result, locked};
+use dlock_core::backend::locked;
+use dlock_core::backend::record::{ClockReading, StoreTime};
+use dlock_core::{Clock, Effect, Error, ErrorKind, Moment, Result};
 use mongodb::Client;
 use mongodb::bson::{Document, doc};
 use mongodb::options::{ReadPreference, SelectionCriteria};

@@ -4,7 +4,8 @@
 //! keep the holder from renewing (rule E7). A client earns its marks on a document by changing it. Without marks, it
 //! sends a query, which disturbs no write.
 
-use dlock_core::{LockKey, locked};
+use dlock_core::LockKey;
+use dlock_core::backend::locked;
 use std::collections::HashMap;
 use std::sync::Mutex;
 

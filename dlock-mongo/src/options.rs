@@ -3,8 +3,9 @@
 use crate::error::explain;
 use crate::settings::path_of;
 use crate::urls::{FLAGS, PASSED_ON, UNVERIFIED};
+use dlock_core::backend::Host;
 use dlock_core::backend::input::describe;
-use dlock_core::{Error, Host, Result, StoreUrl};
+use dlock_core::{Error, Result, StoreUrl};
 use mongodb::options::ClientOptions;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use std::time::Duration;

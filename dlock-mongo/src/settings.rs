@@ -1,8 +1,9 @@
 //! [`Settings`]: dlock's own settings in a URL.
 
 use crate::urls::OVERRIDDEN;
-use dlock_core::record::{Polling, Purger};
-use dlock_core::{Capabilities, Config, Error, Result, StoreUrl, Wake};
+use dlock_core::backend::record::{Polling, Purger};
+use dlock_core::backend::{Capabilities, Wake};
+use dlock_core::{Config, Error, Result, StoreUrl};
 use std::time::Duration;
 
 const DATABASE: &str = "dlock";

@@ -6,11 +6,11 @@ use crate::notes::Notes;
 use crate::settings::{Settings, capabilities};
 use crate::watcher::{Watcher, granted};
 use async_trait::async_trait;
-use dlock_core::backend::NoteStore;
-use dlock_core::record::{
+use dlock_core::backend::record::{
     Change, ClockReading, Purge, Purger, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
 };
-use dlock_core::{Capabilities, Clock, Diagnosis, Effect, HolderId, LockKey, Moment, Result, Wake};
+use dlock_core::backend::{Capabilities, NoteStore, Wake};
+use dlock_core::{Clock, Diagnosis, Effect, HolderId, LockKey, Moment, Result};
 use futures_core::stream::BoxStream;
 use futures_util::future::{join, join_all};
 use futures_util::{StreamExt, TryStreamExt};

@@ -5,8 +5,9 @@
 
 use crate::collection::{Collection, new_id};
 use crate::error::{Failure, no_answer, strange_reply};
-use dlock_core::record::{Change, WaiterNotifier};
-use dlock_core::{ErrorKind, HolderId, Moment, Result, locked};
+use dlock_core::backend::locked;
+use dlock_core::backend::record::{Change, WaiterNotifier};
+use dlock_core::{ErrorKind, HolderId, Moment, Result};
 use mongodb::ClientSession;
 use mongodb::bson::{Bson, Document, doc};
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -4,9 +4,8 @@ use crate::login::login;
 use crate::subjects::Subjects;
 use crate::tls::with_tls;
 use async_nats::{ConnectOptions, ServerAddr};
-use dlock_core::{
-    Capabilities, Config, Error, Host, InspectFields, Lifetime, Result, StoreUrl, TokenSurvives, Ttl, TtlRange, Wake,
-};
+use dlock_core::backend::{Capabilities, Host, InspectFields, Lifetime, TokenSurvives, TtlRange, Wake};
+use dlock_core::{Config, Error, Result, StoreUrl, Ttl};
 use std::time::Duration;
 
 pub(crate) const PORT: u16 = 4222;

@@ -7,9 +7,9 @@ use async_nats::{
     Client, ConnectOptions, Event, HeaderMap, Message, ReconnectToServer, Request, RequestErrorKind, Server,
     ServerAddr, ServerError, Subscriber,
 };
-use dlock_core::backend::random_id;
-use dlock_core::record::{WaiterNotifier, is_urgent};
-use dlock_core::{Clock, Effect, Moment, Result, locked};
+use dlock_core::backend::record::{WaiterNotifier, is_urgent};
+use dlock_core::backend::{locked, random_id};
+use dlock_core::{Clock, Effect, Moment, Result};
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

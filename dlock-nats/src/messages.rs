@@ -8,7 +8,7 @@ use crate::connection::Connection;
 use crate::error::{ApiError, no_responder, too_old};
 use crate::reply::{MessageReply, Published, StoredMessage, StreamInfo, parse};
 use async_nats::HeaderMap;
-use dlock_core::record::ClockReading;
+use dlock_core::backend::record::ClockReading;
 use dlock_core::{Error, Moment, Result};
 use serde::de::DeserializeOwned;
 use serde_json::json;

@@ -5,7 +5,7 @@ use crate::stream_config::StreamConfig;
 use async_nats::Message;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use dlock_core::record::{ClockReading, StoreTime};
+use dlock_core::backend::record::{ClockReading, StoreTime};
 use dlock_core::{Moment, Result};
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer};

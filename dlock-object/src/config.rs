@@ -1,8 +1,9 @@
 //! The settings in an `s3:`, `gs:` or `az:` URL.
 
+use dlock_core::backend::Capabilities;
 use dlock_core::backend::input::TlsOptions;
-use dlock_core::record::{Polling, Purger};
-use dlock_core::{Capabilities, Config, Error, Result, StoreUrl};
+use dlock_core::backend::record::{Polling, Purger};
+use dlock_core::{Config, Error, Result, StoreUrl};
 use std::time::Duration;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

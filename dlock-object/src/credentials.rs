@@ -1,7 +1,8 @@
 //! [`Credentials`]: the credentials that the client uses to access the bucket.
 
 use async_trait::async_trait;
-use dlock_core::{Clock, Error, ErrorKind, Moment, Result, locked};
+use dlock_core::backend::locked;
+use dlock_core::{Clock, Error, ErrorKind, Moment, Result};
 use dlock_credentials::text_of;
 use dlock_http::{CredentialCache, Fetch, Fetched, causes};
 use object_store::CredentialProvider;

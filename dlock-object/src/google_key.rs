@@ -1,6 +1,6 @@
 //! Checks Google's key files before `object_store` reads them, because its errors may show the key.
 
-use dlock_core::input::{describe, read_file};
+use dlock_core::backend::input::{describe, read_file};
 use dlock_core::{Error, Result};
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;

@@ -1,7 +1,7 @@
 //! The names and contents of the objects that store locks.
 
 use dlock_core::LockKey;
-use dlock_core::record::Record;
+use dlock_core::backend::record::Record;
 use object_store::path::Path;
 use percent_encoding::percent_decode_str;
 

@@ -5,7 +5,7 @@ use crate::object::path_of;
 use crate::probe::probe_deletions;
 use crate::store::{ObjectRecordStore, StoreInner};
 use async_trait::async_trait;
-use dlock_core::record::{Purge, Snapshot};
+use dlock_core::backend::record::{Purge, Snapshot};
 use dlock_core::{LockKey, Result};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};

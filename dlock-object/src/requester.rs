@@ -4,7 +4,7 @@ use crate::config::Provider;
 use crate::connector::{Connector, Outcome};
 use crate::credentials::Renewable;
 use crate::error::{Refusal, from_store, no_answer};
-use dlock_core::record::{ClockReading, retry_throttled};
+use dlock_core::backend::record::{ClockReading, retry_throttled};
 use dlock_core::{Clock, Moment, Result};
 use object_store::Extensions;
 use std::sync::Arc;

@@ -9,11 +9,10 @@ use crate::protocol::call::{Call, IfHeld, Operation, Renewer};
 use crate::protocol::reply::Answer;
 use crate::topology::releases::Released;
 use async_trait::async_trait;
-use dlock_core::backend::{Lease, NoteStore, Parked};
-use dlock_core::{
-    Attempt, Capabilities, Clock, Diagnosis, HolderId, InspectFields, LockBackend, LockInfo, LockKey, LocksBuilder,
-    Moment, Request, Result, TokenSurvives, Ttl, TtlRange, Wake,
+use dlock_core::backend::{
+    Attempt, Capabilities, InspectFields, Lease, LockBackend, NoteStore, Parked, Request, TokenSurvives, TtlRange, Wake,
 };
+use dlock_core::{Clock, Diagnosis, HolderId, LockInfo, LockKey, LocksBuilder, Moment, Result, Ttl};
 use futures_core::stream::BoxStream;
 use redis::Value;
 use std::sync::Arc;
@@ -182,7 +181,7 @@ impl LockBackend for RedisBackend {
         let mut if_held = if request.was_queued() { IfHeld::Stay } else { IfHeld::Queue };
         let mut subscription = self.connection.context.waiters.subscribe(request.holder());
         let mut last_seen = None;
-        let mut polls = dlock_core::backoff();
+        let mut polls = dlock_core::backend::backoff();
         // Ask the server at least once, even if the caller has already given up.
         while !(request.cancel().is_fired() && (last_seen.is_some() || request.was_queued())) {
             let sent = clock.now();

@@ -8,8 +8,9 @@ use crate::error::from_redis;
 use crate::topology::address::Address;
 use crate::topology::sentinel::Sentinels;
 use crate::urls::{PORT, SENTINEL_PORT};
+use dlock_core::backend::Driver;
 use dlock_core::backend::input::Secret;
-use dlock_core::{Driver, Error, Result, StoreUrl};
+use dlock_core::{Error, Result, StoreUrl};
 use redis::{ConnectionAddr, IntoConnectionInfo, RedisConnectionInfo};
 
 /// Parses a URL, and reads the files that it refers to. The number is `wait_replicas`.

@@ -1,7 +1,8 @@
 //! The driver, which connects to the store that a URL names.
 
 use crate::builder::RedisBuilder;
-use dlock_core::{Driver, LockBackend, Result};
+use dlock_core::Result;
+use dlock_core::backend::{Driver, LockBackend};
 use futures_util::FutureExt;
 use redis::Client;
 use std::sync::Arc;

@@ -2,8 +2,8 @@
 
 use crate::lease::RedisLease;
 use crate::topology::address::Address;
-use dlock_core::backend::random_id;
-use dlock_core::{Clock, Moment, locked};
+use dlock_core::backend::{locked, random_id};
+use dlock_core::{Clock, Moment};
 use futures_util::future::join_all;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, Weak};

@@ -8,10 +8,8 @@ use crate::protocol::keys::slot;
 use crate::protocol::reply::{Answer, read_step};
 use crate::topology::releases::Released;
 use async_trait::async_trait;
-use dlock_core::backend::Parked;
-use dlock_core::{
-    Deadline, FencingToken, HolderId, Lease, LockKey, Mode, Moment, Release, ReleaseState, Request, Result, valid_until,
-};
+use dlock_core::backend::{Deadline, Lease, Parked, Release, ReleaseState, Request, valid_until};
+use dlock_core::{FencingToken, HolderId, LockKey, Mode, Moment, Result};
 use redis::Value;
 use std::error::Error as _;
 use std::pin::pin;

@@ -1,7 +1,7 @@
 //! The schemes and parameters of Redis URLs.
 
-use dlock_core::backend::{Parameter, PathKind, StoreTable};
-use dlock_core::{Driver, LockBackend, Result, StoreUrl};
+use dlock_core::backend::{Driver, LockBackend, Parameter, PathKind, StoreTable};
+use dlock_core::{Result, StoreUrl};
 use futures_util::future::BoxFuture;
 use std::sync::Arc;
 

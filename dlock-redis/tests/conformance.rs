@@ -4,7 +4,8 @@
 use async_trait::async_trait;
 use dlock_conformance::proxy::Framing;
 use dlock_conformance::{Fault, Harness, Proxy, run};
-use dlock_core::{LockBackend, LockKey, Result};
+use dlock_core::backend::LockBackend;
+use dlock_core::{LockKey, Result};
 use dlock_fixtures::{RedisCluster, RedisOptions, RedisSentinels, RedisServer, is_full, program};
 use dlock_redis::RedisBackend;
 use redis::Commands;

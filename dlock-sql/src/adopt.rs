@@ -6,7 +6,8 @@ use crate::error::{Caller, Obstacle, autocommit_is_off, is_disconnected, is_refu
 use crate::lock_table::LockTable;
 use crate::options::SqlOptions;
 use crate::statements::reply::Reply;
-use dlock_core::{Moment, Result, locked};
+use dlock_core::backend::locked;
+use dlock_core::{Moment, Result};
 use sqlx::Pool;
 use std::sync::Arc;
 

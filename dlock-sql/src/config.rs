@@ -1,7 +1,8 @@
 //! The capabilities of the PostgreSQL and MySQL backends.
 
 use crate::options::{CLOCK_MARGIN, SqlOptions};
-use dlock_core::{Capabilities, InspectFields, Lifetime, TokenSurvives, Ttl, TtlRange, Wake};
+use dlock_core::Ttl;
+use dlock_core::backend::{Capabilities, InspectFields, Lifetime, TokenSurvives, TtlRange, Wake};
 use std::time::Duration;
 
 /// The poll interval of waiters that get no notifications.

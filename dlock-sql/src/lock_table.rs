@@ -12,7 +12,7 @@ use crate::statements::reply::{Reply, snapshot};
 use crate::statements::table_name::TableName;
 use crate::statements::{Arg, Statements};
 use dlock_core::backend::NoteTurns;
-use dlock_core::record::{Snapshot, WaiterNotifier};
+use dlock_core::backend::record::{Snapshot, WaiterNotifier};
 use dlock_core::{Clock, Error, LockKey, Moment, Result};
 use sqlx::Pool;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! [`SqlOptions`]: how locks are stored in a database.
 
 use crate::url::environment::is_postgres;
-use dlock_core::record::Purger;
+use dlock_core::backend::record::Purger;
 use dlock_core::{Config, Error, LocksBuilder, Result, StoreUrl};
 use dlock_sql_fence::SqlFence;
 use std::time::Duration;

@@ -12,10 +12,12 @@ use crate::statements::reply::listed;
 use crate::statements::swap::Swap;
 use crate::statements::{Arg, NOTE_MARK, PAGE};
 use async_trait::async_trait;
-use dlock_core::backend::NoteStore;
-use dlock_core::record::gate::Gates;
-use dlock_core::record::{Change, Purge, Purger, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier};
-use dlock_core::{Capabilities, Clock, Error, HolderId, LockKey, Moment, Result, Wake};
+use dlock_core::backend::record::gate::Gates;
+use dlock_core::backend::record::{
+    Change, Purge, Purger, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
+};
+use dlock_core::backend::{Capabilities, NoteStore, Wake};
+use dlock_core::{Clock, Error, HolderId, LockKey, Moment, Result};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use sqlx::{MySql, Pool, Postgres};
@@ -130,7 +132,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     }
 }
 
-impl<DB: SqlDatabase> dlock_core::record::HasNew for SqlStore<DB> {}
+impl<DB: SqlDatabase> dlock_core::backend::record::HasNew for SqlStore<DB> {}
 
 #[async_trait]
 impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {

@@ -4,7 +4,7 @@
 mod common;
 
 use common::{Server, connect};
-use dlock_core::record::{Change, Record, RecordStore};
+use dlock_core::backend::record::{Change, Record, RecordStore};
 use dlock_core::{Clock, Effect, ErrorKind, FencingToken, LockKey, Locks, Result};
 use dlock_fixtures::{Relay, warnings};
 use dlock_sql::PostgresStore;

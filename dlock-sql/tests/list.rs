@@ -4,7 +4,7 @@
 mod common;
 
 use common::Server;
-use dlock_core::record::RecordStore;
+use dlock_core::backend::record::RecordStore;
 use dlock_core::{ErrorKind, Locks};
 use dlock_sql::{MySqlBackend, MySqlStore, PostgresBackend, PostgresStore};
 use futures_util::TryStreamExt;

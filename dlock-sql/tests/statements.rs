@@ -4,7 +4,8 @@
 mod common;
 
 use common::{Server, connect, connect_backend};
-use dlock_core::{Attempt, LockKey, Locks, Request};
+use dlock_core::backend::{Attempt, Request};
+use dlock_core::{LockKey, Locks};
 use dlock_fixtures::{MariaDbServer, PostgresServer, Relay, wait_until};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};

@@ -4,7 +4,7 @@
 mod common;
 
 use common::{Server, connect};
-use dlock_core::record::Record;
+use dlock_core::backend::record::Record;
 use dlock_core::{ErrorKind, LockGuard, Locks, Result};
 use dlock_fixtures::{Relay, wait_until, warnings};
 use futures_util::future::join_all;

@@ -3,7 +3,8 @@
 use crate::error::from_zk;
 use crate::probe::{self, probe};
 use crate::refusal;
-use dlock_core::{Clock, Config, Error, Host, Result, StoreUrl};
+use dlock_core::backend::Host;
+use dlock_core::{Clock, Config, Error, Result, StoreUrl};
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

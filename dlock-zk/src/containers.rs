@@ -4,7 +4,8 @@
 //! no lock is at risk.
 
 use crate::folders::READ_AT_ONCE;
-use dlock_core::{Clock, Moment, locked};
+use dlock_core::backend::locked;
+use dlock_core::{Clock, Moment};
 use futures_util::future::join_all;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, Weak};

@@ -2,7 +2,7 @@
 
 use crate::error::{from_zk, not_a_folder};
 use crate::names::{folder, queue};
-use dlock_core::session::{EntryMetadata, Queue, QueueEntry};
+use dlock_core::backend::session::{EntryMetadata, Queue, QueueEntry};
 use dlock_core::{LockKey, Mode, Result};
 use futures_util::future::{join, try_join_all};
 use std::sync::Once;

@@ -7,7 +7,7 @@ use crate::error::from_zk;
 use crate::folders::{check_format, read_folder};
 use crate::session::ZkSession;
 use dlock_core::Result;
-use dlock_core::session::{Queue, QueueEntry};
+use dlock_core::backend::session::{Queue, QueueEntry};
 use futures_core::future::BoxFuture;
 use futures_util::FutureExt;
 use futures_util::future::{join3, ready};
@@ -16,7 +16,7 @@ use std::pin::pin;
 use std::slice;
 use zookeeper_client::{Error as Zk, EventType, OneshotWatcher, StateWatcher};
 
-/// See [`SessionStore::watch_hand_over`](dlock_core::session::SessionStore::watch_hand_over).
+/// See [`SessionStore::watch_hand_over`](dlock_core::backend::session::SessionStore::watch_hand_over).
 pub(crate) async fn watch(
     session: &ZkSession,
     root: &str,

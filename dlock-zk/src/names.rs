@@ -1,6 +1,6 @@
 //! [`NodeName`]: parses node names and sorts a lock's nodes.
 
-use dlock_core::session::{Queue, QueueEntry};
+use dlock_core::backend::session::{Queue, QueueEntry};
 use dlock_core::{HolderId, LockKey, Mode};
 use std::num::NonZeroU32;
 

@@ -1,7 +1,8 @@
 //! [`probe`]: asks all servers for their state, which needs neither a session nor their disks.
 
 use crate::config::PORT;
-use dlock_core::{Clock, Host};
+use dlock_core::Clock;
+use dlock_core::backend::Host;
 use futures_util::future::join_all;
 use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};

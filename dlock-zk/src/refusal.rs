@@ -1,7 +1,8 @@
 //! Finds out why the servers give the client no connection. The driver reports each cause like a wrong address.
 
 use crate::probe::probe;
-use dlock_core::{Error, ErrorKind, Host};
+use dlock_core::backend::Host;
+use dlock_core::{Error, ErrorKind};
 
 /// The source of the errors that pass when the servers have elected a leader.
 #[derive(Debug)]

@@ -13,12 +13,12 @@ use crate::refusal::is_no_leader;
 use crate::session::ZkSession;
 use crate::watches::Watches;
 use async_trait::async_trait;
-use dlock_core::backend::{NoteStore, Process, retry_connect};
-use dlock_core::session::{EntryMetadata, Queue, QueueEntry, SessionBackend, SessionStore, TryEnqueue};
-use dlock_core::{
-    Capabilities, Clock, Effect, Error, ErrorKind, HolderId, InspectFields, Lifetime, LockInfo, LockKey, Moment,
-    Request, Result, Standing, StoreUrl, TokenSurvives, Ttl, TtlRange, Wake, locked,
+use dlock_core::backend::session::{EntryMetadata, Queue, QueueEntry, SessionBackend, SessionStore, TryEnqueue};
+use dlock_core::backend::{
+    Capabilities, InspectFields, Lifetime, NoteStore, Process, Request, Standing, TokenSurvives, TtlRange, Wake,
+    locked, retry_connect,
 };
+use dlock_core::{Clock, Effect, Error, ErrorKind, HolderId, LockInfo, LockKey, Moment, Result, StoreUrl, Ttl};
 use futures_core::future::BoxFuture;
 use futures_util::future::{OptionFuture, join, join3};
 use std::collections::HashSet;
@@ -81,7 +81,7 @@ const RECENTLY: Duration = Duration::from_secs(1);
 /// The maximum number of holders listed in an error message.
 const SHOWN: usize = 32;
 
-impl dlock_core::session::HasSessionIds for ZkStore {
+impl dlock_core::backend::session::HasSessionIds for ZkStore {
     fn session_id(session: &ZkSession) -> i64 {
         session.id
     }

@@ -7,7 +7,8 @@
 //! server has no recursive watches, the client polls those nodes.
 
 use crate::folders::missing;
-use dlock_core::{Clock, locked};
+use dlock_core::Clock;
+use dlock_core::backend::locked;
 use futures_core::future::BoxFuture;
 use futures_util::FutureExt;
 use futures_util::future::select_all;

@@ -244,7 +244,7 @@ fn program_can_pass_its_own_dynamodb_client() {
     });
 }
 
-fn driver_with_own_credentials(cloud: Cloud) -> dlock_core::Driver {
+fn driver_with_own_credentials(cloud: Cloud) -> dlock_core::backend::Driver {
     let own = || "OwnCredentials".to_owned();
     let token = move || std::future::ready(Ok(cosmos::AccessToken::new(own(), Duration::from_secs(600))));
     match cloud {

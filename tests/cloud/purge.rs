@@ -2,7 +2,7 @@
 //! group `purge` of the conformance suite has the checks that need no such clock.
 
 use crate::store::{Cloud, RUNTIME, Store, xml_error};
-use dlock_core::record::{Change, Connect, Purge, Purger, Record, RecordStore, SwapOutcome};
+use dlock_core::backend::record::{Change, Connect, Purge, Purger, Record, RecordStore, SwapOutcome};
 use dlock_fixtures::{
     FakeClock, FirestoreServer, HttpAction, HttpProxy, KubeServer, ObjectServer, ObjectServerKind, wait_until,
 };

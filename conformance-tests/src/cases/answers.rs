@@ -8,7 +8,8 @@ use crate::context::{
 };
 use crate::proxy::{Action, Direction, Proxy, Requests};
 use crate::unchecked::testing;
-use dlock_core::{Attempt, ErrorKind, HolderId, Lease, Lifetime, LockInfo, Request, Result};
+use dlock_core::backend::{Attempt, Lease, Lifetime, Request};
+use dlock_core::{ErrorKind, HolderId, LockInfo, Result};
 use futures_util::TryStreamExt;
 use futures_util::future::join_all;
 use std::sync::Arc;

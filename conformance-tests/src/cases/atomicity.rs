@@ -9,8 +9,9 @@ use crate::any_store::{AnyRecordStore, AnyVersion};
 use crate::case::declare;
 use crate::context::{CaseContext, Client, OrFail, PATIENCE, acquire_now, eventually, joined, now, release, sleep};
 use crate::proxy::Action;
-use dlock_core::record::{Change, Record, SwapOutcome};
-use dlock_core::{Attempt, Cancel, Lease, LockKey, Mode, Request};
+use dlock_core::backend::record::{Change, Record, SwapOutcome};
+use dlock_core::backend::{Attempt, Cancel, Lease, Request};
+use dlock_core::{LockKey, Mode};
 use futures_util::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,7 +68,7 @@ async fn lease_of(attempt: impl Future<Output = dlock_core::Result<Attempt>>) ->
 async fn one_of_many_tries_succeeds_in_every_state(context: CaseContext) {
     let clients: [Client; 4] = context.clients().await;
     let mut pasts = vec![Past::Unused, Past::Released, Past::Broken];
-    pasts.extend((context.capabilities.lifetime == dlock_core::Lifetime::Lease).then_some(Past::Expired));
+    pasts.extend((context.capabilities.lifetime == dlock_core::backend::Lifetime::Lease).then_some(Past::Expired));
     let mut locks = Vec::new();
     for (past, mode) in pasts.iter().flat_map(|past| modes(&context, 1).into_iter().map(move |mode| (*past, mode))) {
         for round in 0..3 {

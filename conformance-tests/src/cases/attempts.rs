@@ -10,9 +10,9 @@ use crate::context::{
     CaseContext, Client, NOTICED, OrFail, PATIENCE, STEADY, acquire_now, inspect, joined, now, release, retry, sleep,
 };
 use crate::unchecked::{not_checked, testing};
-use dlock_core::backend::Parked;
-use dlock_core::record::{Change, SwapOutcome};
-use dlock_core::{Attempt, Effect, Error, ErrorKind, Lifetime, LockKey, Release, Request, Result, Ttl, drift};
+use dlock_core::backend::record::{Change, SwapOutcome};
+use dlock_core::backend::{Attempt, Lifetime, Parked, Release, Request, drift};
+use dlock_core::{Effect, Error, ErrorKind, LockKey, Result, Ttl};
 use futures_util::FutureExt;
 use futures_util::future::{LocalBoxFuture, join_all};
 use std::any::Any;

@@ -9,7 +9,8 @@ use crate::context::{
 };
 use crate::delay::{check_until, late};
 use crate::proxy::{Action, Direction};
-use dlock_core::{AllGuard, Attempt, Effect, Lease, Locks, Release};
+use dlock_core::backend::{Attempt, Lease, Release};
+use dlock_core::{AllGuard, Effect, Locks};
 use futures_util::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;

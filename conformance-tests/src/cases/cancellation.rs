@@ -8,7 +8,8 @@ use crate::context::{
     in_time, inspect, is_unused, joined, now, release, sleep, wait_for, within,
 };
 use crate::proxy::Direction;
-use dlock_core::{Attempt, ErrorKind, LostCause};
+use dlock_core::backend::Attempt;
+use dlock_core::{ErrorKind, LostCause};
 use std::future::poll_fn;
 use std::pin::pin;
 use std::task::Poll;

@@ -5,7 +5,7 @@ use crate::case::declare;
 use crate::context::{CaseContext, NOTICED, OrFail, acquire_now, now, release, renew, sleep};
 use crate::proxy::Direction;
 use crate::unchecked::ignore;
-use dlock_core::record::{ClockReading, SwapOutcome};
+use dlock_core::backend::record::{ClockReading, SwapOutcome};
 use futures_util::TryStreamExt;
 use std::time::Duration;
 

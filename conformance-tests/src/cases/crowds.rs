@@ -7,7 +7,8 @@ use crate::context::{
     renew, sleep, wait_through_faults, waiters, within,
 };
 use crate::unchecked::not_checked;
-use dlock_core::{Lease, Locks, Wake};
+use dlock_core::Locks;
+use dlock_core::backend::{Lease, Wake};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;

@@ -5,8 +5,8 @@ use crate::context::{
     CaseContext, Client, OrFail, PATIENCE, acquire_now, answered, eventually, expect_held, inspect, joined, list,
     release, sleep, wait_for, waiters,
 };
-use dlock_core::backend::Attempt;
-use dlock_core::{FencingToken, LockInfo, LockKey, Locks, Mode, Release, Request};
+use dlock_core::backend::{Attempt, Release, Request};
+use dlock_core::{FencingToken, LockInfo, LockKey, Locks, Mode};
 use futures_util::TryStreamExt;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

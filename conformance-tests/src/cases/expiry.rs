@@ -11,7 +11,8 @@ use crate::context::{
     waiters, within,
 };
 use crate::delay::{QUEUE_TTL, check_until, failed};
-use dlock_core::{Attempt, Clock, ErrorKind, Lifetime, Mode, Request, Ttl};
+use dlock_core::backend::{Attempt, Lifetime, Request};
+use dlock_core::{Clock, ErrorKind, Mode, Ttl};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use std::time::Duration;

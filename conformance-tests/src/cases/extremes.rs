@@ -9,7 +9,8 @@ use crate::context::{
     only_holder, release, renew, wait_for, within,
 };
 use crate::proxy::{Action, Requests};
-use dlock_core::{ErrorKind, Lease, LockKey, LocksBuilder, Mode, Request};
+use dlock_core::backend::{Lease, Request};
+use dlock_core::{ErrorKind, LockKey, LocksBuilder, Mode};
 use futures_util::future::join_all;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use std::collections::BTreeSet;

@@ -6,7 +6,8 @@ use crate::context::{
     release, retry, sleep, wait_for, waiters,
 };
 use crate::unchecked::not_checked;
-use dlock_core::{Attempt, Error, ErrorKind, FencingToken, Lease, Lifetime};
+use dlock_core::backend::{Attempt, Lease, Lifetime};
+use dlock_core::{Error, ErrorKind, FencingToken};
 use futures_util::future::join_all;
 use std::sync::Arc;
 

@@ -8,8 +8,9 @@ use crate::context::{
     release, retry, sleep, within,
 };
 use crate::unchecked::{does_not_apply, stop};
-use dlock_core::session::{Queue, QueueEntry};
-use dlock_core::{Error, ErrorKind, Lease, LockKey};
+use dlock_core::backend::Lease;
+use dlock_core::backend::session::{Queue, QueueEntry};
+use dlock_core::{Error, ErrorKind, LockKey};
 use futures_util::future::BoxFuture;
 use std::sync::Arc;
 

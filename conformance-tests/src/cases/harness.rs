@@ -4,7 +4,7 @@ use super::row::{Row, read, store};
 use crate::case::declare;
 use crate::context::{CaseContext, OrFail, PATIENCE, acquire_now, now, release};
 use crate::delay::fail_with;
-use dlock_core::record::SwapOutcome;
+use dlock_core::backend::record::SwapOutcome;
 use std::sync::Arc;
 
 declare! {

@@ -10,7 +10,8 @@ use crate::delay::{fail_with, late};
 use crate::proxy::{Action, Proxy, Requests, Rule};
 use crate::step::Step;
 use crate::unchecked::testing;
-use dlock_core::{Acquire, Cancel, Error, ErrorKind, Lease, Lock, LockGuard, LockKey, Release, Request, Result};
+use dlock_core::backend::{Cancel, Lease, Release, Request};
+use dlock_core::{Acquire, Error, ErrorKind, Lock, LockGuard, LockKey, Result};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 

@@ -10,9 +10,8 @@ use crate::context::{
 };
 use crate::delay::{QUEUE_TTL, check_until};
 use crate::proxy::Direction;
-use dlock_core::{
-    Attempt, ErrorKind, HolderId, Lifetime, LockInfo, LockKey, LocksBuilder, LostCause, Mode, Release, Request,
-};
+use dlock_core::backend::{Attempt, Lifetime, Release, Request};
+use dlock_core::{ErrorKind, HolderId, LockInfo, LockKey, LocksBuilder, LostCause, Mode};
 use futures_util::{StreamExt, poll};
 use std::collections::BTreeMap;
 use std::pin::pin;

@@ -8,7 +8,8 @@ use crate::context::{
     is_unused, now, release, sleep, wait_for, within,
 };
 use crate::proxy::{Action, Direction, Requests, Rule};
-use dlock_core::{Attempt, Clock, Effect, Lease, Lifetime, LocksBuilder, Release, Request};
+use dlock_core::backend::{Attempt, Lease, Lifetime, Release, Request};
+use dlock_core::{Clock, Effect, LocksBuilder};
 use futures_util::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;

@@ -9,7 +9,8 @@ use crate::context::{
 };
 use crate::delay::{check_until, late};
 use crate::proxy::{Action, Requests};
-use dlock_core::{Attempt, Clock, Error, ErrorKind, Lease, Lifetime, LostCause, Moment, Release, Ttl};
+use dlock_core::backend::{Attempt, Lease, Lifetime, Release};
+use dlock_core::{Clock, Error, ErrorKind, LostCause, Moment, Ttl};
 use futures_util::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;

@@ -11,7 +11,8 @@ use crate::context::{
 };
 use crate::delay::{expect_timed_out, failed, lost};
 use crate::proxy::{Action, Requests};
-use dlock_core::{Acquire, Attempt, Effect, ErrorKind, Lifetime, Locks, Release};
+use dlock_core::backend::{Attempt, Lifetime, Release};
+use dlock_core::{Acquire, Effect, ErrorKind, Locks};
 use futures_util::future::join_all;
 use std::time::Duration;
 

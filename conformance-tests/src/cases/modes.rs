@@ -6,7 +6,8 @@ use crate::context::{
     joined, list, now, only_holder, release, renew, sleep, wait_for, within,
 };
 use crate::delay::{QUEUE_TTL, check_until, failed};
-use dlock_core::{Attempt, ErrorKind, Mode, Request, Wake};
+use dlock_core::backend::{Attempt, Request, Wake};
+use dlock_core::{ErrorKind, Mode};
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

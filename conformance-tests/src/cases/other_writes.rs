@@ -5,7 +5,7 @@ use super::row::{Row, read, store};
 use crate::any_store::{AnyRecordStore, AnyVersion};
 use crate::case::declare;
 use crate::context::{CaseContext, OrFail};
-use dlock_core::record::{Change, Record, SwapOutcome};
+use dlock_core::backend::record::{Change, Record, SwapOutcome};
 use futures_util::future::join_all;
 
 declare! {

@@ -9,7 +9,8 @@ use crate::context::{
 use crate::delay::{failed, late, lost};
 use crate::proxy::{Action, Direction, Proxy, Requests};
 use crate::unchecked::{not_checked, testing};
-use dlock_core::{Attempt, Clock, Effect, ErrorKind, Lifetime, LocksBuilder, LostCause, Release, Result};
+use dlock_core::backend::{Attempt, Lifetime, Release};
+use dlock_core::{Clock, Effect, ErrorKind, LocksBuilder, LostCause, Result};
 use futures_util::TryStreamExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -10,8 +10,8 @@ use crate::context::{
 };
 use crate::proxy::Action;
 use crate::unchecked::{ignore, testing};
-use dlock_core::backend::Parked;
-use dlock_core::{Effect, FencingToken, HolderId, Lease, Lifetime, LockKey, Mode, Request, Ttl};
+use dlock_core::backend::{Lease, Lifetime, Parked, Request};
+use dlock_core::{Effect, FencingToken, HolderId, LockKey, Mode, Ttl};
 use futures_util::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;

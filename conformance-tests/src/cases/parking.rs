@@ -9,7 +9,8 @@ use crate::context::{
 use crate::delay::check_until;
 use crate::proxy::{Action, Proxy, Requests};
 use crate::unchecked::ignore;
-use dlock_core::{ErrorKind, Lifetime, Locks};
+use dlock_core::backend::Lifetime;
+use dlock_core::{ErrorKind, Locks};
 use futures_util::future::{join, join_all};
 use futures_util::poll;
 use std::time::Duration;

@@ -8,7 +8,8 @@ use crate::context::{
     wait_for, within,
 };
 use crate::unchecked::does_not_apply;
-use dlock_core::{Locks, locked};
+use dlock_core::Locks;
+use dlock_core::backend::locked;
 use futures_util::future::join_all;
 use std::sync::Mutex;
 use std::time::Duration;

@@ -9,7 +9,8 @@ use crate::context::{
 use crate::delay::expect_timed_out;
 use crate::proxy::{Action, Direction};
 use crate::unchecked::ignore;
-use dlock_core::{Cancel, ErrorKind, Held, Locks, LostCause};
+use dlock_core::backend::Cancel;
+use dlock_core::{ErrorKind, Held, Locks, LostCause};
 use futures_util::StreamExt;
 use futures_util::future::{join, join_all};
 use std::sync::Mutex;

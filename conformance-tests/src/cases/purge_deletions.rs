@@ -1,4 +1,4 @@
-//! The cases of the group `purge` for [`Purge::delete`](dlock_core::record::Purge::delete).
+//! The cases of the group `purge` for [`Purge::delete`](dlock_core::backend::record::Purge::delete).
 
 use super::notes::{notes_of, text_of, write};
 use super::purging::{Purging, idle};
@@ -7,7 +7,7 @@ use crate::context::{
     CaseContext, Client, OrFail, PATIENCE, acquire_now, answered, eventually, expect_held, joined, release,
 };
 use dlock_core::LockKey;
-use dlock_core::record::{Record, SwapOutcome};
+use dlock_core::backend::record::{Record, SwapOutcome};
 use futures_util::TryStreamExt;
 use std::time::Duration;
 

@@ -1,11 +1,11 @@
-//! The cases of the group `purge` for [`Purge::scan_unused`](dlock_core::record::Purge::scan_unused).
+//! The cases of the group `purge` for [`Purge::scan_unused`](dlock_core::backend::record::Purge::scan_unused).
 
 use super::purging::{Purging, idle};
 use crate::case::declare;
 use crate::context::{CaseContext, NOTICED, OrFail, PATIENCE, acquire_now, now, release, sleep};
 use crate::unchecked::not_checked;
 use dlock_core::LockKey;
-use dlock_core::record::{ClockReading, Record};
+use dlock_core::backend::record::{ClockReading, Record};
 use futures_util::{StreamExt, stream};
 use std::time::Duration;
 

@@ -4,7 +4,7 @@ use crate::any_store::{AnyPurge, AnyVersion};
 use crate::case::stop_unless_it_has_records;
 use crate::context::{CaseContext, NOTICED, OrFail, PATIENCE, answered, now, sleep};
 use crate::unchecked::{blame, stop};
-use dlock_core::record::{Change, Purge, Record, Snapshot, SwapOutcome};
+use dlock_core::backend::record::{Change, Purge, Record, Snapshot, SwapOutcome};
 use dlock_core::{ErrorKind, LockKey, Result};
 use futures_util::TryStreamExt;
 use std::collections::BTreeMap;

@@ -9,7 +9,8 @@ use crate::context::{
     now, release, renew, wait_for, wait_through_faults,
 };
 use crate::proxy::{Action, Direction, Proxy};
-use dlock_core::{Attempt, Lifetime, Mode};
+use dlock_core::Mode;
+use dlock_core::backend::{Attempt, Lifetime};
 use futures_util::future::join_all;
 
 declare! {

@@ -6,7 +6,7 @@ use crate::any_store::{AnyRecordStore, AnyVersion};
 use crate::case::declare;
 use crate::context::{CaseContext, OrFail, now};
 use crate::unchecked::{blame, ignore};
-use dlock_core::record::{Change, Entry, Holder, Record, Snapshot, SwapOutcome, Waiter};
+use dlock_core::backend::record::{Change, Entry, Holder, Record, Snapshot, SwapOutcome, Waiter};
 use dlock_core::{ErrorKind, HolderId, LockKey, Mode};
 use futures_util::TryStreamExt;
 use rand::rngs::StdRng;

@@ -9,7 +9,7 @@ use crate::any_store::AnyVersion;
 use crate::case::declare;
 use crate::context::{CaseContext, Must, NOTICED, OrFail, acquire_now, in_time, joined, now, release, sleep};
 use dlock_core::HolderId;
-use dlock_core::record::{Change, Entry, Record, SwapOutcome, Waiter};
+use dlock_core::backend::record::{Change, Entry, Record, SwapOutcome, Waiter};
 use futures_util::TryStreamExt;
 use tokio::task::JoinSet;
 

@@ -12,7 +12,8 @@ use crate::context::{
 };
 use crate::delay::{QUEUE_TTL, check_until};
 use crate::proxy::{Action, Direction};
-use dlock_core::{Attempt, Effect, ErrorKind, Lifetime, Mode};
+use dlock_core::backend::{Attempt, Lifetime};
+use dlock_core::{Effect, ErrorKind, Mode};
 use futures_util::future::join_all;
 use std::time::Duration;
 

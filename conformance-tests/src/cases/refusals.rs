@@ -11,7 +11,8 @@ use crate::context::{
 use crate::delay::{failed, lost};
 use crate::harness::UNNAMED_REFUSAL;
 use crate::unchecked::{blame, stop, testing};
-use dlock_core::{Attempt, Error, ErrorKind, JobOutcome, Locks};
+use dlock_core::backend::Attempt;
+use dlock_core::{Error, ErrorKind, JobOutcome, Locks};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use std::panic::AssertUnwindSafe;

@@ -7,7 +7,8 @@ use crate::context::{
     in_time, inspect, is_unused, now, only_holder, release, renew, sleep, within,
 };
 use crate::proxy::Action;
-use dlock_core::{Attempt, ErrorKind, Lease, Release};
+use dlock_core::ErrorKind;
+use dlock_core::backend::{Attempt, Lease, Release};
 use std::sync::Arc;
 use std::time::Duration;
 

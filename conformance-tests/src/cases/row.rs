@@ -4,7 +4,7 @@ use crate::any_store::{AnyRecordStore, AnyVersion};
 use crate::context::{CaseContext, Client, Must, NOTICED, OrFail, PATIENCE, acquire_now, now, sleep};
 use crate::step::Step;
 use dlock_core::LockKey;
-use dlock_core::record::{Change, Record, SwapOutcome};
+use dlock_core::backend::record::{Change, Record, SwapOutcome};
 use std::time::Duration;
 
 /// How long the store may take to reply.

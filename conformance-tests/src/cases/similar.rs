@@ -4,8 +4,9 @@ use super::row::{read, store};
 use crate::case::declare;
 use crate::context::{CaseContext, OrFail, PATIENCE, acquire_now, expect_held, expect_holders, inspect, now, release};
 use crate::unchecked::blame;
-use dlock_core::record::{Change, Record, SwapOutcome};
-use dlock_core::{HolderId, Request};
+use dlock_core::HolderId;
+use dlock_core::backend::Request;
+use dlock_core::backend::record::{Change, Record, SwapOutcome};
 use std::collections::HashMap;
 
 declare! {

@@ -8,8 +8,8 @@ use crate::case::declare;
 use crate::context::{CaseContext, Client, OP_TIMEOUT, OrFail, PATIENCE, acquire_again, inspect, only_holder};
 use crate::proxy::{Action, Proxy};
 use crate::unchecked::ignore;
-use dlock_core::backend::Parked;
-use dlock_core::{Locks, Request, Ticket, Ttl};
+use dlock_core::backend::{Parked, Request};
+use dlock_core::{Locks, Ticket, Ttl};
 use std::time::Duration;
 
 declare! {

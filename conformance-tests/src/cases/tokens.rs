@@ -8,8 +8,9 @@ use crate::context::{
     renew, sleep, wait_for, within,
 };
 use crate::proxy::{Action, Requests};
+use dlock_core::backend::{Attempt, Lease};
 use dlock_core::fence::Gate;
-use dlock_core::{Attempt, FencingToken, Lease, Mode};
+use dlock_core::{FencingToken, Mode};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 

@@ -9,7 +9,7 @@ use crate::context::{
     now, only_holder, release, renew, renew_unless_expired, sleep, wait_for,
 };
 use crate::proxy::Direction;
-use dlock_core::{Attempt, Lease, Lifetime};
+use dlock_core::backend::{Attempt, Lease, Lifetime};
 use futures_util::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;

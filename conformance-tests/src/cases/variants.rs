@@ -4,7 +4,8 @@
 use crate::context::{CaseContext, Client, NOTICED, acquire_now, inspect, now, release, retry, sleep, wait_for};
 use crate::delay::failed;
 use crate::unchecked::not_checked;
-use dlock_core::{Attempt, ErrorKind, HolderInfo, Lease, Lifetime, LockKey, Mode, Request};
+use dlock_core::backend::{Attempt, Lease, Lifetime, Request};
+use dlock_core::{ErrorKind, HolderInfo, LockKey, Mode};
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;

@@ -8,7 +8,8 @@ use crate::context::{
     wait_through_faults, waiters, within,
 };
 use crate::delay::{QUEUE_TTL, check_until, expect_timed_out, late};
-use dlock_core::{Attempt, Lease, LockKey, Mode, Request};
+use dlock_core::backend::{Attempt, Lease, Request};
+use dlock_core::{LockKey, Mode};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::task::JoinSet;

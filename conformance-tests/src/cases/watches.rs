@@ -9,7 +9,8 @@ use crate::context::{
 };
 use crate::proxy::Action;
 use crate::unchecked::{does_not_apply, stop};
-use dlock_core::{Attempt, LockKey, Mode};
+use dlock_core::backend::Attempt;
+use dlock_core::{LockKey, Mode};
 use futures_util::future::join_all;
 
 declare! {

@@ -5,7 +5,7 @@ use super::gateway;
 use super::link::{Direction, Link};
 use super::rule::{Action, Rule};
 use super::wire::Meter;
-use dlock_core::locked;
+use dlock_core::backend::locked;
 use std::collections::{HashMap, VecDeque};
 use std::future::pending;
 use std::io;

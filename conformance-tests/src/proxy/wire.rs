@@ -2,7 +2,7 @@
 
 use super::Proxy;
 use super::link::{Direction, Link, State};
-use dlock_core::locked;
+use dlock_core::backend::locked;
 use std::io;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicUsize};

@@ -3,11 +3,8 @@
 use super::backend::Connections;
 use super::{Flaw, Store};
 use async_trait::async_trait;
-use dlock_core::backend::Parked;
-use dlock_core::{
-    Attempt, Clock, Deadline, Effect, Error, ErrorKind, FencingToken, HolderId, Lease, LockBackend, LostCause, Moment,
-    Release, Request, Result, Ttl, valid_until,
-};
+use dlock_core::backend::{Attempt, Deadline, Lease, LockBackend, Parked, Release, Request, valid_until};
+use dlock_core::{Clock, Effect, Error, ErrorKind, FencingToken, HolderId, LostCause, Moment, Result, Ttl};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;

@@ -3,11 +3,12 @@
 use super::Flaw;
 use async_trait::async_trait;
 use dlock_conformance::Proxy;
-use dlock_core::memory::Memory;
-use dlock_core::{
-    Attempt, Capabilities, Clock, Deadline, Error, ErrorKind, FencingToken, HolderId, InspectFields, Lease, Lifetime,
-    LockBackend, LockInfo, LockKey, LostCause, Moment, Release, Request, Result, Ttl, TtlRange, valid_until,
+use dlock_core::backend::{
+    Attempt, Capabilities, Deadline, InspectFields, Lease, Lifetime, LockBackend, Release, Request, TtlRange,
+    valid_until,
 };
+use dlock_core::memory::Memory;
+use dlock_core::{Clock, Error, ErrorKind, FencingToken, HolderId, LockInfo, LockKey, LostCause, Moment, Result, Ttl};
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
 use std::collections::HashMap;

@@ -2,10 +2,9 @@
 
 use async_trait::async_trait;
 use dlock_conformance::{AnyRecordStore, Fault, Harness, Outcome, any_store, cases, run_case};
+use dlock_core::backend::{Attempt, Capabilities, Lifetime, LockBackend, Request};
 use dlock_core::memory::Memory;
-use dlock_core::{
-    Attempt, Capabilities, Clock, HolderId, Lifetime, LockBackend, LockInfo, LockKey, Locks, Request, Result,
-};
+use dlock_core::{Clock, HolderId, LockInfo, LockKey, Locks, Result};
 use futures_util::stream::BoxStream;
 use std::sync::Arc;
 

@@ -1,8 +1,9 @@
 //! Tests `check`, which runs on a store that is in use.
 
 use dlock_conformance::{Harness, check};
+use dlock_core::Result;
+use dlock_core::backend::LockBackend;
 use dlock_core::memory::Memory;
-use dlock_core::{LockBackend, Result};
 use futures_util::{FutureExt, StreamExt};
 use std::sync::Arc;
 

@@ -3,10 +3,12 @@
 
 use async_trait::async_trait;
 use dlock_conformance::{AnyRecordStore, Fault, Harness, Outcome, any_store, cases, check, run_case};
-use dlock_core::backend::NoteStore;
+use dlock_core::backend::record::{
+    Change, ClockReading, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
+};
+use dlock_core::backend::{Capabilities, LockBackend, NoteStore, TtlRange};
 use dlock_core::memory::{Memory, MemoryStore};
-use dlock_core::record::{Change, ClockReading, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier};
-use dlock_core::{Capabilities, Clock, Error, ErrorKind, HolderId, LockBackend, LockKey, Moment, Result, TtlRange};
+use dlock_core::{Clock, Error, ErrorKind, HolderId, LockKey, Moment, Result};
 use futures_util::stream::BoxStream;
 use std::sync::Arc;
 use std::time::Duration;

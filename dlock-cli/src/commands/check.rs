@@ -6,8 +6,8 @@ use crate::signals::Signals;
 use crate::{store, text};
 use async_trait::async_trait;
 use dlock_conformance::{Harness, Outcome, Report};
-use dlocks::backend::Cancel;
-use dlocks::{LockBackend, Registry, Result as StoreResult, StoreUrl};
+use dlocks::backend::{Cancel, LockBackend};
+use dlocks::{Registry, Result as StoreResult, StoreUrl};
 use std::process::ExitCode;
 use std::sync::Arc;
 

@@ -105,7 +105,7 @@ fn attempts(value: &str) -> Result<u32, String> {
 }
 
 fn duration(option: &str, value: &str, shortest: Duration) -> Result<Duration, String> {
-    match dlocks::input::parse_duration(value) {
+    match dlocks::backend::input::parse_duration(value) {
         Ok(time) if time >= shortest => Ok(time),
         Ok(_) => Err(format!(
             "with {option}={}, the job could not run; write at least 1s, or leave it out for no limit",

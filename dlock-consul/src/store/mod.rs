@@ -8,12 +8,13 @@ use crate::notes::Notes;
 use crate::queues::Queues;
 use crate::session::ConsulSession;
 use async_trait::async_trait;
-use dlock_core::backend::{NoteStore, retry_connect};
-use dlock_core::session::{EntryMetadata, EntryMove, Queue, QueueEntry, SessionBackend, SessionStore, TryEnqueue};
-use dlock_core::{
-    Capabilities, Clock, Config, Effect, Error, ErrorKind, HolderId, InspectFields, Lifetime, LockInfo, LockKey,
-    Request, Result, Standing, StoreUrl, TokenSurvives, Ttl, TtlRange, Wake,
+use dlock_core::backend::session::{
+    EntryMetadata, EntryMove, Queue, QueueEntry, SessionBackend, SessionStore, TryEnqueue,
 };
+use dlock_core::backend::{
+    Capabilities, InspectFields, Lifetime, NoteStore, Request, Standing, TokenSurvives, TtlRange, Wake, retry_connect,
+};
+use dlock_core::{Clock, Config, Effect, Error, ErrorKind, HolderId, LockInfo, LockKey, Result, StoreUrl, Ttl};
 use futures_core::future::BoxFuture;
 use futures_util::FutureExt;
 use serde::Deserialize;

@@ -2,7 +2,8 @@
 #![allow(clippy::unwrap_used)]
 
 use dlock_consul::ConsulBackend;
-use dlock_core::{Attempt, Clock, ErrorKind, LockBackend, LockKey, Locks, Release, Request};
+use dlock_core::backend::{Attempt, LockBackend, Release, Request};
+use dlock_core::{Clock, ErrorKind, LockKey, Locks};
 use dlock_fixtures::{ConsulOptions, ConsulServer, wait_until};
 use dlock_session_tests::turns::{shell_turn, take_turns};
 use futures_util::future::join_all;

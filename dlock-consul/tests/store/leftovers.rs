@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 use crate::support::{self, client, eventually};
-use dlock_core::LockBackend;
+use dlock_core::backend::LockBackend;
 use dlock_fixtures::ConsulServer;
 use std::time::Duration;
 

@@ -9,7 +9,7 @@
 //! it:
 //!
 //! ```
-//! use dlock_core::record::Record;
+//! use dlock_core::backend::record::Record;
 //!
 //! let record = Record::decode(br#"{
 //!     "v": 1,

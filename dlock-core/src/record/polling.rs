@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 /// Declare the defaults of your store as a constant, and apply the parameters of the URL to them:
 ///
 /// ```
-/// use dlock_core::record::Polling;
+/// use dlock_core::backend::record::Polling;
 /// use std::time::Duration;
 ///
 /// const DEFAULTS: Polling = Polling {

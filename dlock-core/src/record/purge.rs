@@ -53,7 +53,7 @@ pub trait Purge: RecordStore {
 ///
 /// ```compile_fail
 /// # #![deny(unused_must_use)]
-/// # use dlock_core::record::{Purge, Purger};
+/// # use dlock_core::backend::record::{Purge, Purger};
 /// # fn connect(store: impl Purge, url: &dlock_core::StoreUrl) -> dlock_core::Result<()> {
 /// Purger::for_url(store, url)?;
 /// # Ok(())

@@ -7,7 +7,7 @@ use std::time::Duration;
 /// `sleep`.
 ///
 /// ```
-/// use dlock_core::input::parse_duration;
+/// use dlock_core::backend::input::parse_duration;
 /// assert_eq!(parse_duration("0.5")?.as_millis(), 500);
 /// assert!(parse_duration("5M").is_err());
 /// # Ok::<(), dlock_core::Error>(())

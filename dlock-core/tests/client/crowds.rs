@@ -1,10 +1,10 @@
 //! Tests crowds of tasks, holders and keys, and the limits of tokens.
 
 use crate::support::{Hooked, SECOND, Step, client, expect_empty, queued};
-use dlock_core::backend::Request;
+use dlock_core::backend::record::Record;
+use dlock_core::backend::{Attempt, LockBackend, Request};
 use dlock_core::memory::Memory;
-use dlock_core::record::Record;
-use dlock_core::{Attempt, Clock, ErrorKind, Lock, LockBackend, LockKey, Locks, Moment};
+use dlock_core::{Clock, ErrorKind, Lock, LockKey, Locks, Moment};
 use futures_util::future::try_join_all;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};

@@ -1,16 +1,13 @@
 //! [`FakeStore`]: a memory store behind a simulated network. It counts requests, delays them, and lets them fail.
 
 use async_trait::async_trait;
-use dlock_core::backend::{Note, NoteStore};
-use dlock_core::memory::{Memory, MemoryStore};
-use dlock_core::record::gate::Gates;
-use dlock_core::record::{
+use dlock_core::backend::record::gate::Gates;
+use dlock_core::backend::record::{
     Change, ClockReading, MAX_QUEUE, Record, RecordBackend, RecordStore, Snapshot, StoreTime, SwapOutcome,
 };
-use dlock_core::{
-    Capabilities, Clock, Effect, Error, ErrorKind, HolderId, LockKey, Locks, LocksBuilder, Moment, Result,
-    WaiterNotifier, Wake,
-};
+use dlock_core::backend::{Capabilities, Note, NoteStore, WaiterNotifier, Wake};
+use dlock_core::memory::{Memory, MemoryStore};
+use dlock_core::{Clock, Effect, Error, ErrorKind, HolderId, LockKey, Locks, LocksBuilder, Moment, Result};
 use futures_core::stream::BoxStream;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};

@@ -3,10 +3,11 @@
 use crate::fake_store::{FakeGates, FakeStore, Profile};
 use crate::support::{SECOND, poll_once};
 use async_trait::async_trait;
+use dlock_core::backend::record::gate::{Entered, Gate, Gates, Take, Then, Visit};
+use dlock_core::backend::record::{Change, RecordBackend, RecordStore, SwapOutcome};
+use dlock_core::backend::{Attempt, LockBackend, Request};
 use dlock_core::memory::Memory;
-use dlock_core::record::gate::{Entered, Gate, Gates, Take, Then, Visit};
-use dlock_core::record::{Change, RecordBackend, RecordStore, SwapOutcome};
-use dlock_core::{Attempt, Clock, Effect, HolderId, LockBackend, LockKey, Mode, Moment, Request, Result};
+use dlock_core::{Clock, Effect, HolderId, LockKey, Mode, Moment, Result};
 use futures_util::future::join_all;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

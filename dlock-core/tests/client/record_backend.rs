@@ -1,11 +1,10 @@
 //! Tests [`RecordBackend`] on a store that counts its requests and can lose replies.
 
 use crate::fake_store::{FakeStore, Profile, Rival, Time};
+use dlock_core::backend::record::{Change, Entry, Holder, Record, RecordBackend, RecordStore, SwapOutcome};
+use dlock_core::backend::{Attempt, Lease, LockBackend, Release, Request};
 use dlock_core::memory::Memory;
-use dlock_core::record::{Change, Entry, Holder, Record, RecordBackend, RecordStore, SwapOutcome};
-use dlock_core::{
-    Attempt, Clock, Effect, ErrorKind, HolderId, Lease, LockBackend, LockKey, Mode, Moment, Release, Request, Ttl,
-};
+use dlock_core::{Clock, Effect, ErrorKind, HolderId, LockKey, Mode, Moment, Ttl};
 use futures_util::FutureExt;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,9 +1,10 @@
 //! Tests how clients share a contended lock if the store is slow and the waiters poll. The tests use a simulated clock.
 
 use crate::fake_store::{FakeStore, Profile, Rival, Time};
+use dlock_core::backend::LockBackend;
+use dlock_core::backend::record::RecordBackend;
 use dlock_core::memory::Memory;
-use dlock_core::record::RecordBackend;
-use dlock_core::{Clock, ErrorKind, LockBackend, LockKey, Locks};
+use dlock_core::{Clock, ErrorKind, LockKey, Locks};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -190,13 +191,15 @@ async fn lease_ends_in_time_however_old_the_time_of_a_read_is() {
     let guard = exact.lock("a").acquire().await.unwrap();
     let store =
         remote_with(&memory, 0, Profile { time: Time::LagsInReads(Duration::from_secs(3)), ..Profile::default() });
-    let request = dlock_core::Request::new(LockKey::new("a").unwrap());
+    let request = dlock_core::backend::Request::new(LockKey::new("a").unwrap());
     let waiter = tokio::spawn(async move { RecordBackend::with_store(store).acquire(&request).await });
     pass(&clock, 10).await;
     guard.release().await.unwrap();
     pass(&clock, 600).await;
     // Nobody renews this lease.
-    let dlock_core::Attempt::Acquired(lease) = waiter.await.unwrap().unwrap() else { panic!("the lock was released") };
+    let dlock_core::backend::Attempt::Acquired(lease) = waiter.await.unwrap().unwrap() else {
+        panic!("the lock was released")
+    };
     while exact.lock("a").try_acquire().await.unwrap().is_none() {
         clock.advance(Duration::from_millis(100));
     }

@@ -1,8 +1,11 @@
 //! Tests a lock record with long random sequences of events from three clients. The model checker in
 //! `testing/model-check` covers all short sequences.
 
-use dlock_core::record::{AcquireKind, AcquireOutcome, Entry, ExpiryView, MAX_QUEUE, Record, StoreNow, StoreTime};
-use dlock_core::{HolderId, Mode, drift};
+use dlock_core::backend::drift;
+use dlock_core::backend::record::{
+    AcquireKind, AcquireOutcome, Entry, ExpiryView, MAX_QUEUE, Record, StoreNow, StoreTime,
+};
+use dlock_core::{HolderId, Mode};
 use proptest::prelude::*;
 use std::num::NonZeroU32;
 use std::time::Duration;

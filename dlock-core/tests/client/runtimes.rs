@@ -1,9 +1,9 @@
 //! Tests clients in programs that block, park or lack a runtime, and clients whose store is down at the start.
 
 use crate::support::{Hooked, SECOND, Step, builder};
-use dlock_core::backend::Driver;
+use dlock_core::backend::{Capabilities, Driver, LockBackend};
 use dlock_core::memory::Memory;
-use dlock_core::{Capabilities, Config, Error, ErrorKind, LockBackend, LockKey, Locks, LostCause, Registry, blocking};
+use dlock_core::{Config, Error, ErrorKind, LockKey, Locks, LostCause, Registry, blocking};
 use futures_util::FutureExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};

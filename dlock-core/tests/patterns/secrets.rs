@@ -2,13 +2,14 @@
 
 use crate::support::SECOND;
 use async_trait::async_trait;
-use dlock_core::backend::{NoteStore, Parked};
+use dlock_core::backend::record::gate::{Entered, Gate, Then};
+use dlock_core::backend::record::{Change, ClockReading, RecordBackend, RecordStore, Snapshot, SwapOutcome};
+use dlock_core::backend::{
+    Attempt, Capabilities, Deadline, Driver, Lease, LockBackend, NoteStore, Parked, Release, Request,
+};
 use dlock_core::memory::{Memory, MemoryStore};
-use dlock_core::record::gate::{Entered, Gate, Then};
-use dlock_core::record::{Change, ClockReading, RecordBackend, RecordStore, Snapshot, SwapOutcome};
 use dlock_core::{
-    Attempt, Capabilities, Clock, Deadline, Driver, Error, FencingToken, HolderId, Lease, LockBackend, LockInfo,
-    LockKey, Locks, Moment, Registry, Release, Request, Result, StoreMove, blocking,
+    Clock, Error, FencingToken, HolderId, LockInfo, LockKey, Locks, Moment, Registry, Result, StoreMove, blocking,
 };
 use futures_core::stream::BoxStream;
 use std::fmt::{self, Debug};

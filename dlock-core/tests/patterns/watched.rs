@@ -1,9 +1,9 @@
 //! [`Watched`]: a store in memory that counts requests, and lets a test act between a request and its reply.
 
 use async_trait::async_trait;
-use dlock_core::backend::{Note, NoteStore};
+use dlock_core::backend::{Attempt, Capabilities, LockBackend, Note, NoteStore, Request};
 use dlock_core::memory::Memory;
-use dlock_core::{Attempt, Capabilities, Clock, HolderId, LockBackend, LockInfo, LockKey, Request, Result};
+use dlock_core::{Clock, HolderId, LockInfo, LockKey, Result};
 use futures_core::stream::BoxStream;
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};

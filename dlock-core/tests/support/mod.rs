@@ -2,11 +2,9 @@
 #![allow(dead_code, reason = "each test program uses a part of it")]
 
 use async_trait::async_trait;
-use dlock_core::backend::{NoteStore, Parked};
+use dlock_core::backend::{Attempt, Capabilities, LockBackend, NoteStore, Parked, Request};
 use dlock_core::memory::Memory;
-use dlock_core::{
-    Attempt, Capabilities, Clock, HolderId, LockBackend, LockInfo, LockKey, Locks, LocksBuilder, Request, Result,
-};
+use dlock_core::{Clock, HolderId, LockInfo, LockKey, Locks, LocksBuilder, Result};
 use futures_core::future::BoxFuture;
 use futures_core::stream::BoxStream;
 use std::fmt;

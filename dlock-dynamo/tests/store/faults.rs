@@ -3,7 +3,8 @@
 
 use crate::support::proxy::{Action, Proxy, Request as Sent};
 use crate::support::{is_in_use, items, raw};
-use dlock_core::{Attempt, Clock, Effect, ErrorKind, LockKey, Locks, Registry, Request, Ttl};
+use dlock_core::backend::{Attempt, Request};
+use dlock_core::{Clock, Effect, ErrorKind, LockKey, Locks, Registry, Ttl};
 use dlock_fixtures::DynamoServer;
 use futures_util::TryStreamExt;
 use std::sync::Arc;

@@ -6,8 +6,9 @@ use crate::error::from_etcd;
 use crate::names::not_shared;
 use crate::session::EtcdSession;
 use dlock_core::__private::Batching;
-use dlock_core::session::{EntryMetadata, QueueEntry, TryEnqueue};
-use dlock_core::{Clock, Effect, Mode, Request, Result, Standing};
+use dlock_core::backend::session::{EntryMetadata, QueueEntry, TryEnqueue};
+use dlock_core::backend::{Request, Standing};
+use dlock_core::{Clock, Effect, Mode, Result};
 use etcd_client::{Compare, CompareOp, Error as EtcdError, GetOptions, KeyValue, PutOptions, TxnOp, TxnOpResponse};
 use std::sync::atomic::Ordering;
 

@@ -12,14 +12,14 @@ use crate::requests::{Requests, revision};
 use crate::session::EtcdSession;
 use crate::watches::Watches;
 use async_trait::async_trait;
-use dlock_core::backend::{NoteStore, retry_connect};
-use dlock_core::session::{
+use dlock_core::backend::session::{
     EntryMetadata, EntryMove, EntryNames, Queue, QueueEntry, SessionBackend, SessionStore, TryEnqueue,
 };
-use dlock_core::{
-    Cancel, Capabilities, Clock, HolderId, InspectFields, Lifetime, LockInfo, LockKey, Mode, Moment, Request, Result,
-    StoreUrl, TokenSurvives, Ttl, TtlRange, Wake, locked,
+use dlock_core::backend::{
+    Cancel, Capabilities, InspectFields, Lifetime, NoteStore, Request, TokenSurvives, TtlRange, Wake, locked,
+    retry_connect,
 };
+use dlock_core::{Clock, HolderId, LockInfo, LockKey, Mode, Moment, Result, StoreUrl, Ttl};
 use etcd_client::{
     Client, Compare, CompareOp, Error as EtcdError, GetOptions, KeyValue, LeaseTimeToLiveOptions,
     LeaseTimeToLiveResponse, PutOptions, Txn, TxnOp, TxnOpResponse,

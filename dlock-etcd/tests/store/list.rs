@@ -1,7 +1,8 @@
 //! Tests that `list` returns every lock, even if there are many, and how notes are stored.
 #![allow(clippy::unwrap_used)]
 
-use dlock_core::{HolderId, LockBackend, LockInfo, Locks};
+use dlock_core::backend::LockBackend;
+use dlock_core::{HolderId, LockInfo, Locks};
 use dlock_etcd::EtcdBackend;
 use dlock_fixtures::EtcdServer;
 use etcd_client::{Client, Txn, TxnOp};

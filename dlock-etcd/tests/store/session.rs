@@ -2,7 +2,8 @@
 #![allow(clippy::unwrap_used)]
 
 use crate::support::{backend, client, eventually};
-use dlock_core::{Attempt, Clock, ErrorKind, LockBackend, LockKey, Locks, LostCause, Request};
+use dlock_core::backend::{Attempt, LockBackend, Request};
+use dlock_core::{Clock, ErrorKind, LockKey, Locks, LostCause};
 use dlock_etcd::EtcdBackend;
 use dlock_fixtures::{Disturbance, EtcdServer, PATIENT, Peer, Relay, with_stock_settings};
 use std::time::{Duration, Instant};

@@ -1,7 +1,7 @@
 //! A process that uses a lock file forks.
 
 use crate::{locks, look_at};
-use dlock_core::record::RecordStore;
+use dlock_core::backend::record::RecordStore;
 use dlock_core::{ErrorKind, LockKey, Locks, Moment};
 use dlock_local::{LocalBackend, LocalStore};
 use fork::Fork;

@@ -48,7 +48,7 @@ pub(crate) async fn add_user(root: &Client, name: &str, actions: &[&str]) {
 
 /// Adds so many documents of unused locks that listings need the index.
 pub(crate) async fn add_idle_locks(client: &Client) {
-    let record = dlock_core::record::Record::default().encode();
+    let record = dlock_core::backend::record::Record::default().encode();
     let idle =
         (0..10_000).map(|number| doc! { "_id": format!("order/{number}"), "v": "1", "idle": true, "record": &record });
     client.database("test").collection("dlock_locks").insert_many(idle).await.unwrap();

@@ -2,7 +2,8 @@
 
 use crate::common::{assert_error, assert_finding, connect, raw_client, registry, run, until, use_lock};
 use dlock_core::ErrorKind::{Closed, InvalidConfig, Unavailable, Unsupported};
-use dlock_core::{LockBackend, LockKey, Locks, Registry, Result, Severity};
+use dlock_core::backend::LockBackend;
+use dlock_core::{LockKey, Locks, Registry, Result, Severity};
 use dlock_fixtures::{MongoOptions, MongoServer, Relay, with_data_on_disk};
 use dlock_mongo::{MongoBackend, MongoStore};
 use futures_util::future::join_all;

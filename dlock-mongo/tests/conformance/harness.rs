@@ -3,7 +3,8 @@
 use crate::common::{as_user, raw_client, root, run, with_users};
 use async_trait::async_trait;
 use dlock_conformance::{AnyPurge, AnyRecordStore, Fault, Harness, Proxy, any_store};
-use dlock_core::{LockBackend, LockKey, Result};
+use dlock_core::backend::LockBackend;
+use dlock_core::{LockKey, Result};
 use dlock_fixtures::{Certificate, MongoOptions, MongoServer};
 use dlock_mongo::{MongoBackend, MongoStore};
 use mongodb::bson::{Document, doc};

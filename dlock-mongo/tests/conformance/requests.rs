@@ -1,7 +1,7 @@
 //! What a lock costs.
 
 use crate::common::{add_idle_locks, assert_finding, connect, raw_client, registry, run, until, use_lock};
-use dlock_core::record::RecordStore;
+use dlock_core::backend::record::RecordStore;
 use dlock_core::{Config, LockKey, Severity};
 use dlock_fixtures::{MongoOptions, MongoServer, PATIENT, Relay};
 use dlock_mongo::MongoStore;

@@ -3,7 +3,7 @@
 
 use crate::common::{api, raw_client};
 use dlock_conformance::assert_never_contended;
-use dlock_core::record::{Change, Entry, Holder, Record, RecordStore, StoreTime};
+use dlock_core::backend::record::{Change, Entry, Holder, Record, RecordStore, StoreTime};
 use dlock_core::{Effect, Error, ErrorKind, HolderId, LockKey, Locks, Mode, Moment, Result};
 use dlock_fixtures::{NatsOptions, NatsServer, Peer};
 use dlock_nats::{NatsBackend, NatsStore};

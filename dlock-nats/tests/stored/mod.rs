@@ -1,8 +1,9 @@
 //! What stays in the bucket: notes, and the records of unused locks.
 
 use crate::common::{api, raw_client};
-use dlock_core::record::Purge;
-use dlock_core::{ErrorKind, LockBackend, LockKey, Locks};
+use dlock_core::backend::LockBackend;
+use dlock_core::backend::record::Purge;
+use dlock_core::{ErrorKind, LockKey, Locks};
 use dlock_fixtures::{NatsServer, Peer};
 use dlock_nats::{NatsBackend, NatsStore};
 use futures_util::TryStreamExt;

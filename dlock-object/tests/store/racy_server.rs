@@ -3,7 +3,8 @@
 
 use async_trait::async_trait;
 use dlock_conformance::{AnyRecordStore, Fault, Harness, Outcome, any_store, cases, run_case};
-use dlock_core::{LockBackend, Result};
+use dlock_core::Result;
+use dlock_core::backend::LockBackend;
 use dlock_fixtures::{ObjectServer, ObjectServerKind};
 use dlock_object::{ObjectBackend, ObjectRecordStore};
 use std::sync::Arc;

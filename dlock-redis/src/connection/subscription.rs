@@ -3,7 +3,8 @@
 
 use super::context::Context;
 use crate::error::from_redis;
-use dlock_core::{Result, backoff};
+use dlock_core::Result;
+use dlock_core::backend::backoff;
 use redis::RedisError;
 use redis::aio::MultiplexedConnection;
 use std::sync::Arc;

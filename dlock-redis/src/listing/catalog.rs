@@ -2,7 +2,8 @@
 
 use super::scan::{Found, Scan};
 use crate::connection::Connection;
-use dlock_core::{Moment, Result, locked};
+use dlock_core::backend::locked;
+use dlock_core::{Moment, Result};
 use std::collections::HashSet;
 use std::fmt;
 use std::sync::Mutex;

@@ -2,7 +2,7 @@
 
 use super::catalog::{Catalog, Progress};
 use crate::connect::driver_that;
-use dlock_core::{Driver, locked};
+use dlock_core::backend::{Driver, locked};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, SystemTime};
 

@@ -2,7 +2,8 @@
 
 use super::keys;
 use crate::connection::context::Context;
-use dlock_core::{HolderId, LockKey, Mode, Request};
+use dlock_core::backend::Request;
+use dlock_core::{HolderId, LockKey, Mode};
 use redis::{Cmd, RedisWrite};
 use std::borrow::Cow;
 use std::time::Duration;

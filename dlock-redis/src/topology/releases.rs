@@ -3,7 +3,8 @@
 //! A former primary accepts releases that its successor never receives. The lock would then stay held for the rest of
 //! its TTL. Repeating a release is safe, because it names its holder, and no holder id is used twice (rules R1 and D8).
 
-use dlock_core::{HolderId, LockKey, Moment, locked};
+use dlock_core::backend::locked;
+use dlock_core::{HolderId, LockKey, Moment};
 use std::cmp::Reverse;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};

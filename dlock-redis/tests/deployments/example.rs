@@ -3,7 +3,8 @@
 use crate::{PASSWORD, PATIENCE, check_error, eventually, start, with_password};
 use dlock_conformance::Proxy;
 use dlock_conformance::proxy::{Action, Requests};
-use dlock_core::{Attempt, Clock, ErrorKind, Lease, LockBackend, LockKey, Release, Request, Ttl};
+use dlock_core::backend::{Attempt, Lease, LockBackend, Release, Request};
+use dlock_core::{Clock, ErrorKind, LockKey, Ttl};
 use dlock_fixtures::RedisServer;
 use futures_util::future::join_all;
 use short_backend::ShortBackend;

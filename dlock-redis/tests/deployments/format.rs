@@ -2,7 +2,8 @@
 //! these tests pass unchanged.
 
 use crate::*;
-use dlock_core::{Attempt, Lease, LockBackend, LockKey, Mode, Request, Ttl};
+use dlock_core::backend::{Attempt, Lease, LockBackend, Request};
+use dlock_core::{LockKey, Mode, Ttl};
 use dlock_redis::RedisBackend;
 use futures_util::StreamExt;
 use redis::Commands;

@@ -1,7 +1,8 @@
 //! A server that also has an application's data, and clients that only look.
 
 use crate::*;
-use dlock_core::{Config, Driver, HolderId, LockInfo, StoreUrl};
+use dlock_core::backend::Driver;
+use dlock_core::{Config, HolderId, LockInfo, StoreUrl};
 use dlock_fixtures::{RedisCluster, RedisService, Relay, needed};
 use dlock_redis::Survey;
 use futures_util::TryStreamExt;

@@ -1,8 +1,8 @@
 //! Notes: their stored layout, their rights, and slots that move. The conformance suite tests the rest.
 
 use crate::*;
-use dlock_core::backend::Note;
-use dlock_core::{LockBackend, LockKey};
+use dlock_core::LockKey;
+use dlock_core::backend::{LockBackend, Note};
 use dlock_fixtures::RedisCluster;
 use dlock_redis::RedisBackend;
 use futures_util::{StreamExt, TryStreamExt};

@@ -1,7 +1,8 @@
 //! Replicas: an address that leads to one, and `wait_replicas`, with which a grant counts only when they have it.
 
 use crate::*;
-use dlock_core::{Attempt, Effect, LockBackend, LockKey, Release, Request};
+use dlock_core::backend::{Attempt, LockBackend, Release, Request};
+use dlock_core::{Effect, LockKey};
 use dlock_fixtures::Relay;
 use dlock_redis::RedisBackend;
 use futures_util::StreamExt;

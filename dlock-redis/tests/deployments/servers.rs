@@ -1,7 +1,8 @@
 //! Servers that can't keep locks, and the restrictions of managed services.
 
 use crate::*;
-use dlock_core::{LockBackend, Severity};
+use dlock_core::Severity;
+use dlock_core::backend::LockBackend;
 use dlock_fixtures::warnings;
 use dlock_redis::RedisBackend;
 use futures_util::TryStreamExt;

@@ -1,7 +1,8 @@
 //! Services with their own rules for scripts, on a mock that applies these rules.
 
 use crate::*;
-use dlock_core::{LockBackend, LockKey, Request};
+use dlock_core::LockKey;
+use dlock_core::backend::{LockBackend, Request};
 use dlock_fixtures::RedisService;
 use dlock_redis::RedisBackend;
 use futures_util::StreamExt;
@@ -23,7 +24,7 @@ async fn contention_listing_and_tickets_work_under_lua_5_4() {
 
     let backend = RedisBackend::connect(&service.url().parse().unwrap()).await.unwrap();
     let request = || Request::new(LockKey::new("parked").unwrap());
-    let dlock_core::Attempt::Acquired(lease) = backend.try_acquire(&request()).await.unwrap() else {
+    let dlock_core::backend::Attempt::Acquired(lease) = backend.try_acquire(&request()).await.unwrap() else {
         panic!("the lock is free")
     };
     let parked = lease.park(&request()).await.unwrap().unwrap();

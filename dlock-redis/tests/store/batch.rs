@@ -2,9 +2,8 @@
 #![allow(clippy::unwrap_used)]
 
 use dlock_conformance::proxy::{Action, Framing, Proxy, Requests};
-use dlock_core::{
-    Attempt, ErrorKind, Lease, LockBackend, LockKey, Locks, LostCause, Mode, Release, Request, Result, Ttl,
-};
+use dlock_core::backend::{Attempt, Lease, LockBackend, Release, Request};
+use dlock_core::{ErrorKind, LockKey, Locks, LostCause, Mode, Result, Ttl};
 use dlock_fixtures::{RedisServer, wait_until};
 use dlock_redis::RedisBackend;
 use futures_util::future::join_all;

@@ -2,7 +2,8 @@
 #![allow(clippy::unwrap_used)]
 
 use dlock_conformance::proxy::{Action, Framing, Proxy, Requests};
-use dlock_core::{Attempt, Clock, ErrorKind, LockBackend, LockKey, Locks, LostCause, Release, Request};
+use dlock_core::backend::{Attempt, LockBackend, Release, Request};
+use dlock_core::{Clock, ErrorKind, LockKey, Locks, LostCause};
 use dlock_fixtures::RedisServer;
 use dlock_redis::RedisBackend;
 use redis::Commands;
@@ -358,10 +359,10 @@ async fn a_corrupt_queue_does_not_prevent_a_release() {
     assert_eq!(locks.lock("k").acquire().await.unwrap_err().kind(), ErrorKind::Corrupt);
 
     // An acquisition can be cancelled even if the queue is corrupt.
-    let request = dlock_core::Request::new(dlock_core::LockKey::new("k").unwrap());
+    let request = dlock_core::backend::Request::new(dlock_core::LockKey::new("k").unwrap());
     let backend = RedisBackend::connect(&server.url().parse().unwrap()).await.unwrap();
     let () = redis::cmd("DEL").arg(&["{k}\tqueue", "{k}\twaiters"]).query(&mut raw).unwrap();
     let () = raw.set("{k}\tqueue", "no queue").unwrap();
-    let _ = dlock_core::LockBackend::withdraw(&backend, &request).await;
+    let _ = dlock_core::backend::LockBackend::withdraw(&backend, &request).await;
     assert_eq!(raw.zrange::<_, Vec<String>>("{k}\twithdrawn", 0, -1).unwrap(), [request.holder().as_str()]);
 }

@@ -1,7 +1,8 @@
 //! Tests that `list` returns only locks, even if the database contains other keys.
 #![allow(clippy::unwrap_used)]
 
-use dlock_core::{LockBackend, LockKey, Locks, Request};
+use dlock_core::backend::{LockBackend, Request};
+use dlock_core::{LockKey, Locks};
 use dlock_fixtures::RedisServer;
 use dlock_redis::RedisBackend;
 use futures_util::TryStreamExt;

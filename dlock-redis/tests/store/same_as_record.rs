@@ -4,10 +4,9 @@
 //! operations, no lease expires. Another test lets leases expire, and compares only the order of the grants.
 #![allow(clippy::unwrap_used)]
 
+use dlock_core::backend::{Attempt, Lease, LockBackend, Release, Request};
 use dlock_core::memory::Memory;
-use dlock_core::{
-    Attempt, Clock, ErrorKind, HolderId, Lease, LockBackend, LockKey, Mode, Release, Request, Result, Ttl,
-};
+use dlock_core::{Clock, ErrorKind, HolderId, LockKey, Mode, Result, Ttl};
 use dlock_fixtures::{RedisServer, RedisService};
 use dlock_redis::RedisBackend;
 use proptest::prelude::*;

@@ -1,7 +1,8 @@
 //! Tests that tokens keep increasing even if the server's clock is set back.
 #![allow(clippy::unwrap_used)]
 
-use dlock_core::{Attempt, ErrorKind, Lease, LockBackend, LockGuard, LockKey, Locks, Mode, Request, Ttl};
+use dlock_core::backend::{Attempt, Lease, LockBackend, Request};
+use dlock_core::{ErrorKind, LockGuard, LockKey, Locks, Mode, Ttl};
 use dlock_fixtures::{RedisServer, wait_until};
 use dlock_redis::RedisBackend;
 use redis::{Commands, Connection};

@@ -8,7 +8,7 @@ use crate::lock_table::LockTable;
 use crate::statements::Arg;
 use crate::statements::columns::Columns;
 use crate::statements::reply::{Reply, reading, snapshot};
-use dlock_core::record::{Change, Snapshot, SwapOutcome};
+use dlock_core::backend::record::{Change, Snapshot, SwapOutcome};
 use dlock_core::{Clock, Effect, Error, ErrorKind, LockKey, Moment, Result};
 use futures_util::future::{join_all, try_join_all};
 use outcome::{Versions, WriteOutcome, write_outcomes};

@@ -1,7 +1,8 @@
 //! [`Idle`]: the connections that a client keeps between its statements, and when it closes them.
 
 use crate::dialect::Dialect;
-use dlock_core::{Clock, Moment, locked};
+use dlock_core::backend::locked;
+use dlock_core::{Clock, Moment};
 use sqlx::pool::PoolConnection;
 use sqlx::{Connection, Pool};
 use std::sync::{Arc, Mutex, Weak};

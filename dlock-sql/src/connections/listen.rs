@@ -4,7 +4,7 @@ use super::idle::SPARE;
 use crate::config::POLL_INTERVAL;
 use crate::error::{Problem, classify, is_refused};
 use crate::lock_table::LockTable;
-use dlock_core::record::{Change, Entry, Holder};
+use dlock_core::backend::record::{Change, Entry, Holder};
 use dlock_core::{Clock, HolderId, Moment};
 use sqlx::postgres::{PgListener, PgPoolOptions};
 use sqlx::{Postgres, Row};
@@ -267,7 +267,7 @@ mod tests {
         };
         let holders = [("4f0c", None), ("5a", Some("0b1e")), ("6b", Some("no channel"))].map(holder).to_vec();
         let granted = holders.iter().map(|holder| holder.entry.id.clone()).collect();
-        let next = dlock_core::record::Record { holders, ..Default::default() };
+        let next = dlock_core::backend::record::Record { holders, ..Default::default() };
         let key = dlock_core::LockKey::new("a key").unwrap();
         let sent = notifications(&Change::<i64> { key, expected: None, next, granted, answer_by: Moment::MAX });
         let expected =

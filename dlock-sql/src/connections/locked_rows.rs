@@ -3,7 +3,8 @@
 //! Further writes of such a key hardly wait for the row. Otherwise, the retries of one key would occupy the whole pool.
 //! While several rows are locked, no write waits, because the first writes of ever new keys would occupy it too.
 
-use dlock_core::{Moment, locked};
+use dlock_core::Moment;
+use dlock_core::backend::locked;
 use lru::LruCache;
 use std::sync::Mutex;
 use std::time::Duration;

@@ -5,7 +5,8 @@ use super::permits::Permit;
 use super::{Connections, Statement};
 use crate::dialect::Dialect;
 use crate::statements::reply::Reply;
-use dlock_core::{Clock, Moment, locked};
+use dlock_core::backend::locked;
+use dlock_core::{Clock, Moment};
 use std::sync::{Arc, Weak};
 use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit};
 

@@ -2,7 +2,7 @@
 //! them.
 
 use super::Arg;
-use dlock_core::record::Record;
+use dlock_core::backend::record::Record;
 use serde_json::{Value, json};
 
 #[derive(Debug, Default)]
@@ -70,7 +70,7 @@ impl Columns {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dlock_core::record::{Entry, Holder, StoreTime};
+    use dlock_core::backend::record::{Entry, Holder, StoreTime};
     use dlock_core::{HolderId, Mode};
 
     #[test]

@@ -2,7 +2,7 @@
 
 use super::Query;
 use crate::error::{mysql_number, read_only};
-use dlock_core::record::{ClockReading, Snapshot, StoreTime};
+use dlock_core::backend::record::{ClockReading, Snapshot, StoreTime};
 use dlock_core::{Clock, LockKey, Moment, Result};
 use futures_util::TryStreamExt;
 use sqlx::{ColumnIndex, Database, Decode, Either, Executor, Type};

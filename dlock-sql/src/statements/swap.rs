@@ -4,7 +4,7 @@ use super::Arg;
 use super::columns::Columns;
 use super::reply::{Reply, reading, snapshot};
 use crate::connections::listen::notifications;
-use dlock_core::record::{Change, SwapOutcome};
+use dlock_core::backend::record::{Change, SwapOutcome};
 use dlock_core::{Clock, Moment, Result};
 
 pub(crate) struct Swap<'a> {

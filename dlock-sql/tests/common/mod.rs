@@ -4,7 +4,8 @@
 //! instead, which needs no quotes.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used, reason = "each test file uses its part")]
 
-use dlock_core::{LockBackend, Locks, Registry, Result};
+use dlock_core::backend::LockBackend;
+use dlock_core::{Locks, Registry, Result};
 use dlock_fixtures::{MariaDbServer, PostgresServer};
 use std::sync::Arc;
 

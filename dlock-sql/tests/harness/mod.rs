@@ -5,7 +5,8 @@ use crate::common::{Server, connect_backend};
 use async_trait::async_trait;
 use dlock_conformance::proxy::Framing;
 use dlock_conformance::{AnyPurge, AnyRecordStore, Fault, Harness, Proxy, any_store};
-use dlock_core::{LockBackend, LockKey, Result};
+use dlock_core::backend::LockBackend;
+use dlock_core::{LockKey, Result};
 use dlock_fixtures::{Certificate, MariaDbServer, PgBouncer, PostgresServer, wait_until};
 use dlock_sql::{MySqlStore, PostgresStore};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,8 +16,6 @@ use std::time::Duration;
 /// The variable that gives worker processes the server's URL.
 const URL: &str = "DLOCK_SQL_TEST_SERVER";
 
-/// The suite can inject all of these faults on PostgreSQL, and all except `Twice` on MariaDB. Through a pooler, it can
-/// inject only the entries from `Restart` to `RecordStore`. `Database::faults` relies on the order of this list.
 const POSTGRES_FAULTS: &[Fault] = &[
     Fault::Restart,
     Fault::LoseData,

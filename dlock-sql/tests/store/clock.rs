@@ -2,7 +2,8 @@
 #![allow(clippy::unwrap_used)]
 
 use crate::common::{self, Server, connect_backend};
-use dlock_core::{Attempt, Clock, Lease, LockBackend, LockKey, Release, Request, Ttl};
+use dlock_core::backend::{Attempt, Lease, LockBackend, Release, Request};
+use dlock_core::{Clock, LockKey, Ttl};
 use dlock_fixtures::{FakeClock, MariaDbServer, PostgresServer};
 use std::sync::Arc;
 use std::time::Duration;

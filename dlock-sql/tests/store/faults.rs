@@ -2,7 +2,8 @@
 #![allow(clippy::unwrap_used)]
 
 use crate::common::{self, Server, connect};
-use dlock_core::{Clock, LockBackend, Locks, Wake};
+use dlock_core::backend::{LockBackend, Wake};
+use dlock_core::{Clock, Locks};
 use dlock_fixtures::{PgBouncer, wait_until};
 use dlock_sql::{PostgresBackend, PostgresStore};
 use rustix::process::{Pid, Signal, kill_process};

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::future_not_send, reason = "each test has its own runtime")]
 
 use crate::common::{Server, connect};
-use dlock_core::record::{Purge, RecordStore};
+use dlock_core::backend::record::{Purge, RecordStore};
 use dlock_core::{Clock, ErrorKind, LockKey, Locks};
 use dlock_fixtures::{Relay, wait_until};
 use dlock_sql::fence::Fence;

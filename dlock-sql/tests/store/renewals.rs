@@ -2,7 +2,8 @@
 #![allow(clippy::unwrap_used)]
 
 use crate::common::{Server, connect, connect_backend, lock_row};
-use dlock_core::{Attempt, Clock, ErrorKind, Lease, LockBackend, LockGuard, LockKey, LostCause, Request, Ttl};
+use dlock_core::backend::{Attempt, Lease, LockBackend, Request};
+use dlock_core::{Clock, ErrorKind, LockGuard, LockKey, LostCause, Ttl};
 use dlock_fixtures::{PostgresServer, Relay};
 use futures_util::StreamExt;
 use futures_util::future::join_all;

@@ -2,7 +2,8 @@
 #![allow(clippy::unwrap_used, clippy::future_not_send, reason = "each test has its own runtime")]
 
 use crate::common::{Server, connect};
-use dlock_core::{Clock, ErrorKind, LockBackend, Locks, Registry, Wake};
+use dlock_core::backend::{LockBackend, Wake};
+use dlock_core::{Clock, ErrorKind, Locks, Registry};
 use dlock_sql::{MySqlBackend, MySqlStore, PostgresBackend, PostgresStore, SqlOptions};
 use std::time::Duration;
 

@@ -2,7 +2,8 @@
 #![allow(clippy::unwrap_used)]
 
 use crate::support::{LIMIT, backend, client, eventually, nodes, raw, session_ids};
-use dlock_core::{Attempt, Clock, LockBackend, LockKey, Request, Ttl};
+use dlock_core::backend::{Attempt, LockBackend, Request};
+use dlock_core::{Clock, LockKey, Ttl};
 use dlock_fixtures::ZooKeeperServer;
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,7 +2,8 @@
 #![allow(clippy::unwrap_used)]
 
 use crate::support::{LIMIT, backend, client, eventually, nodes, raw};
-use dlock_core::{Attempt, ErrorKind, LockBackend, LockKey, Mode, Request};
+use dlock_core::backend::{Attempt, LockBackend, Request};
+use dlock_core::{ErrorKind, LockKey, Mode};
 use dlock_fixtures::ZooKeeperServer;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

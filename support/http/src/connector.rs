@@ -2,7 +2,7 @@
 
 use crate::proxy::Proxy;
 use crate::tls::TlsSettings;
-use dlock_core::input::TlsOptions;
+use dlock_core::backend::input::TlsOptions;
 use http::Uri;
 use hyper::rt::{Read, ReadBufCursor, Write};
 use hyper_rustls::{HttpsConnector, MaybeHttpsStream};

@@ -1,7 +1,8 @@
 //! [`CredentialCache`]: renews credentials in the background.
 
 use dlock_core::__private::OnceAMinute;
-use dlock_core::{Clock, Effect, Error, ErrorKind, Moment, Result, backoff, locked};
+use dlock_core::backend::{backoff, locked};
+use dlock_core::{Clock, Effect, Error, ErrorKind, Moment, Result};
 use std::fmt;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};

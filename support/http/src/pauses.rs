@@ -1,7 +1,7 @@
 //! [`Pauses`]: follows a service's advice on when to retry.
 
-use dlock_core::backend::retry_connect;
-use dlock_core::{Clock, Effect, Error, Moment, Result, locked};
+use dlock_core::backend::{locked, retry_connect};
+use dlock_core::{Clock, Effect, Error, Moment, Result};
 use std::collections::HashMap;
 use std::sync::Mutex;
 use std::time::{Duration, SystemTime};

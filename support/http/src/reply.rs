@@ -1,7 +1,7 @@
 //! [`Reply`]: an HTTP reply.
 
 use dlock_core::Moment;
-use dlock_core::record::{ClockReading, StoreTime};
+use dlock_core::backend::record::{ClockReading, StoreTime};
 use http::{HeaderMap, StatusCode};
 use hyper::body::Bytes;
 use std::time::{Duration, UNIX_EPOCH};

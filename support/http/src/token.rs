@@ -1,7 +1,8 @@
 //! [`AccessToken`] and [`TokenCache`].
 
 use crate::{Fetched, Reply};
-use dlock_core::{Clock, Error, ErrorKind, Moment, Result, locked};
+use dlock_core::backend::locked;
+use dlock_core::{Clock, Error, ErrorKind, Moment, Result};
 use http::StatusCode;
 use serde::Deserialize;
 use std::fmt;

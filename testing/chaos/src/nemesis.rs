@@ -2,7 +2,7 @@
 
 use crate::history::{NemesisEvent, Recorder, Timed};
 use crate::schedule::{Fault, ScheduledFault, index};
-use dlock_core::locked;
+use dlock_core::backend::locked;
 use dlock_fixtures::{Disturbance, Network, Nodes, Relay, Rule, TestServer};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::Write;

@@ -1,7 +1,7 @@
 //! [`SuspensionMonitor`]: records when a worker could not run, so that the checker does not blame dlock for the delay.
 
 use crate::history::{AcquisitionId, Nanos, Recorder, Timed, WorkerEvent, WorkerRecord, now};
-use dlock_core::locked;
+use dlock_core::backend::locked;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Mutex};

@@ -2,7 +2,7 @@
 //! cause a panic.
 #![no_main]
 
-use dlock_core::record::{
+use dlock_core::backend::record::{
     AcquireKind, ClockReading, Entry, ExpiryTracker, Record, Snapshot, StoreTime, time_to_next_read,
 };
 use dlock_core::{HolderId, LockKey, Mode, Moment};

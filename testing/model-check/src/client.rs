@@ -1,7 +1,7 @@
 //! [`Client`]: a process that acquires and releases the lock.
 
 use crate::{Fault, Operation, Setup};
-use dlock_core::record::{AcquireKind, Entry, ExpiryTracker, Record};
+use dlock_core::backend::record::{AcquireKind, Entry, ExpiryTracker, Record};
 use dlock_core::{HolderId, Moment};
 use std::time::Duration;
 

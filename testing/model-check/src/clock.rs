@@ -1,7 +1,7 @@
 //! The local clock and the store's clock. Both clocks advance by one second per tick.
 
 use dlock_core::Moment;
-use dlock_core::record::{ClockReading, StoreTime};
+use dlock_core::backend::record::{ClockReading, StoreTime};
 use std::time::Duration;
 
 pub(crate) fn local_time(tick: u8) -> Moment {

@@ -1,6 +1,6 @@
-//! A model checker for [`dlock_core::record`]. A few clients share one lock, and the checker tries every possible
-//! ordering of a bounded number of events. The clients run the I/O-free parts of dlock's real code. The model simulates
-//! everything else:
+//! A model checker for [`dlock_core::backend::record`]. A few clients share one lock, and the checker tries every
+//! possible ordering of a bounded number of events. The clients run the I/O-free parts of dlock's real code. The model
+//! simulates everything else:
 //!
 //! - a store with compare-and-swap, and with takes that ignore the version,
 //! - a network that delays, loses and duplicates messages,

@@ -1,7 +1,7 @@
 //! [`Message`]: a request or a reply in flight.
 
-use dlock_core::record::gate::Take;
-use dlock_core::record::{AcquireKind, AcquireOutcome, Holder, Record, StoreTime};
+use dlock_core::backend::record::gate::Take;
+use dlock_core::backend::record::{AcquireKind, AcquireOutcome, Holder, Record, StoreTime};
 use dlock_core::{HolderId, Moment};
 
 /// An operation that a client carries out on the record.

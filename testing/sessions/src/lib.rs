@@ -3,7 +3,8 @@
 
 pub mod turns;
 
-use dlock_core::{Attempt, Clock, ErrorKind, LockBackend, LockKey, Locks, LostCause, Request};
+use dlock_core::backend::{Attempt, LockBackend, Request};
+use dlock_core::{Clock, ErrorKind, LockKey, Locks, LostCause};
 use std::time::Duration;
 
 /// Waits until `done` returns `true`, for at most 30 seconds.

@@ -10,10 +10,8 @@ use crate::context::{
 };
 use crate::delay::{fail_with, late};
 use crate::unchecked::blame;
-use dlock_core::backend::Parked;
-use dlock_core::{
-    Attempt, ErrorKind, FencingToken, Lease, Lifetime, LockInfo, LockKey, Mode, Moment, Release, Request, Result,
-};
+use dlock_core::backend::{Attempt, Lease, Lifetime, Parked, Release, Request};
+use dlock_core::{ErrorKind, FencingToken, LockInfo, LockKey, Mode, Moment, Result};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::sync::Arc;

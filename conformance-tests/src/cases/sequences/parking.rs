@@ -2,7 +2,7 @@
 
 use super::{Entry, Holder, Model};
 use crate::context::{release, renew};
-use dlock_core::Request;
+use dlock_core::backend::Request;
 use rand::Rng;
 
 impl Model<'_> {

@@ -2,12 +2,9 @@
 
 use super::{Backend, Flaw};
 use async_trait::async_trait;
-use dlock_core::backend::{NoteStore, Parked};
-use dlock_core::record::RecordBackend;
-use dlock_core::{
-    Attempt, Capabilities, Clock, Effect, Error, ErrorKind, HolderId, Lease, LockBackend, LockInfo, LockKey, Request,
-    Result, Ttl,
-};
+use dlock_core::backend::record::RecordBackend;
+use dlock_core::backend::{Attempt, Capabilities, Lease, LockBackend, NoteStore, Parked, Request};
+use dlock_core::{Clock, Effect, Error, ErrorKind, HolderId, LockInfo, LockKey, Result, Ttl};
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
 use std::sync::Arc;
@@ -238,7 +235,7 @@ impl LockBackend for Backend {
         }
         if let Some(inner) = adopted.as_ref().filter(|_| self.has(Flaw::AdoptionValidFromReply)) {
             let now = self.clock().now();
-            inner.deadline().extend(now, dlock_core::valid_until(now, inner.ttl()));
+            inner.deadline().extend(now, dlock_core::backend::valid_until(now, inner.ttl()));
         }
         Ok(adopted.map(|inner| self.lease(inner, request, request.ttl().get())))
     }

@@ -10,12 +10,9 @@ pub(super) use connections::Connections;
 use super::lease::{self, Broken};
 use super::{Flaw, Store};
 use dlock_conformance::Proxy;
-use dlock_core::backend::Note;
+use dlock_core::backend::{Attempt, Deadline, Lease, LockBackend, Note, Request, valid_until};
 use dlock_core::memory::Memory;
-use dlock_core::{
-    Attempt, Clock, Deadline, FencingToken, HolderId, Lease, LockBackend, LockInfo, LockKey, Mode, Moment, Request,
-    Result, Ttl, valid_until,
-};
+use dlock_core::{Clock, FencingToken, HolderId, LockInfo, LockKey, Mode, Moment, Result, Ttl};
 use futures_util::future::{BoxFuture, Shared};
 use futures_util::{FutureExt, TryStreamExt};
 use std::collections::{HashMap, HashSet};

@@ -2,8 +2,8 @@
 
 use super::{Backend, Flaw};
 use async_trait::async_trait;
-use dlock_core::backend::{Note, NoteStore};
-use dlock_core::{Effect, LockKey, Request, Result};
+use dlock_core::backend::{Note, NoteStore, Request};
+use dlock_core::{Effect, LockKey, Result};
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, future};
 use std::sync::atomic::Ordering;

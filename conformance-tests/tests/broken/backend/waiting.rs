@@ -1,8 +1,9 @@
 //! Wrong ways to wait for a lock.
 
 use super::{Backend, Flaw};
-use dlock_core::record::RecordBackend;
-use dlock_core::{Attempt, Error, ErrorKind, LockBackend, LockInfo, Mode, Request, Result};
+use dlock_core::backend::record::RecordBackend;
+use dlock_core::backend::{Attempt, LockBackend, Request};
+use dlock_core::{Error, ErrorKind, LockInfo, Mode, Result};
 use futures_util::FutureExt;
 use std::future::poll_fn;
 use std::pin::Pin;

@@ -4,12 +4,10 @@ use super::server::{Event, Server, Session as StoredSession, Stored};
 use crate::broken::Flaw;
 use async_trait::async_trait;
 use dlock_conformance::Proxy;
+use dlock_core::backend::session::{EntryMetadata, EntryMove, Queue, QueueEntry, SessionStore, TryEnqueue};
+use dlock_core::backend::{Cancel, Capabilities, Lifetime, Request, Standing, TokenSurvives, TtlRange, locked};
 use dlock_core::memory::Memory;
-use dlock_core::session::{EntryMetadata, EntryMove, Queue, QueueEntry, SessionStore, TryEnqueue};
-use dlock_core::{
-    Cancel, Capabilities, Clock, Error, ErrorKind, HolderId, Lifetime, LockInfo, LockKey, Moment, Request, Result,
-    Standing, StoreUrl, TokenSurvives, TtlRange, locked,
-};
+use dlock_core::{Clock, Error, ErrorKind, HolderId, LockInfo, LockKey, Moment, Result, StoreUrl};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, pending};
 use std::sync::{Arc, Mutex};

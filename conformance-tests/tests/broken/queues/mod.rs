@@ -1,4 +1,4 @@
-//! A [`SessionStore`](dlock_core::session::SessionStore) in memory, which parks locks and proves hand-overs.
+//! A [`SessionStore`](dlock_core::backend::session::SessionStore) in memory, which parks locks and proves hand-overs.
 
 mod client;
 mod server;
@@ -7,8 +7,9 @@ use super::Flaw;
 use async_trait::async_trait;
 use client::Client;
 use dlock_conformance::{AnySessionStore, Fault, Harness, Proxy};
-use dlock_core::session::{SessionBackend, SessionStore};
-use dlock_core::{Clock, Effect, Error, ErrorKind, LockBackend, LocksBuilder, Moment, Result, locked};
+use dlock_core::backend::session::{SessionBackend, SessionStore};
+use dlock_core::backend::{LockBackend, locked};
+use dlock_core::{Clock, Effect, Error, ErrorKind, LocksBuilder, Moment, Result};
 use server::Server;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! [`Server`]: sessions, queues and watches in memory.
 
-use dlock_core::session::{Queue, QueueEntry};
+use dlock_core::backend::session::{Queue, QueueEntry};
 use dlock_core::{Clock, LockKey, Moment};
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;

@@ -3,9 +3,9 @@
 use super::Flaw;
 use super::server::REFUSAL;
 use async_trait::async_trait;
-use dlock_core::backend::random_id;
-use dlock_core::record::{Change, ClockReading, Polling, RecordStore, Snapshot, StoreTime, SwapOutcome};
-use dlock_core::{Capabilities, Clock, Effect, Error, ErrorKind, HolderId, LockKey, Moment, Result};
+use dlock_core::backend::record::{Change, ClockReading, Polling, RecordStore, Snapshot, StoreTime, SwapOutcome};
+use dlock_core::backend::{Capabilities, random_id};
+use dlock_core::{Clock, Effect, Error, ErrorKind, HolderId, LockKey, Moment, Result};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use std::collections::HashMap;

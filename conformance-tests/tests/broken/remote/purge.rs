@@ -3,7 +3,7 @@
 use super::Flaw;
 use super::client::{Client, Scan};
 use async_trait::async_trait;
-use dlock_core::record::{Purge, RecordStore};
+use dlock_core::backend::record::{Purge, RecordStore};
 use dlock_core::{LockKey, Moment, Result};
 use futures_util::{StreamExt, stream};
 use std::time::Duration;

@@ -2,12 +2,12 @@
 
 use super::{Flaw, POLL_INTERVAL, Row, Store, Table, micros, unix_micros};
 use async_trait::async_trait;
-use dlock_core::backend::NoteStore;
-use dlock_core::memory::Memory;
-use dlock_core::record::{
+use dlock_core::backend::record::{
     Change, ClockReading, HandOver, Record, RecordStore, Snapshot, StoreTime, SwapOutcome, WaiterNotifier,
 };
-use dlock_core::{Capabilities, Clock, HolderId, LockKey, Moment, Result, TokenSurvives};
+use dlock_core::backend::{Capabilities, NoteStore, TokenSurvives};
+use dlock_core::memory::Memory;
+use dlock_core::{Clock, HolderId, LockKey, Moment, Result};
 use futures_util::stream::BoxStream;
 use std::collections::HashMap;
 use std::time::Duration;
@@ -82,7 +82,7 @@ impl RecordStore for Store {
         None
     }
 
-    fn gates(&self) -> Option<&dyn dlock_core::record::gate::Gates<u64>> {
+    fn gates(&self) -> Option<&dyn dlock_core::backend::record::gate::Gates<u64>> {
         None
     }
 

@@ -6,10 +6,10 @@ mod scan;
 mod spoil;
 
 use super::Flaw;
-use dlock_core::memory::Memory;
-use dlock_core::record::{
+use dlock_core::backend::record::{
     Change, ClockReading, Holder, Record, RecordStore, Snapshot, StoreTime, SwapOutcome, WaiterNotifier,
 };
+use dlock_core::memory::Memory;
 use dlock_core::{Error, ErrorKind, HolderId, LockKey, Mode, Moment, Result};
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};

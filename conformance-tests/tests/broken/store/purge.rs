@@ -2,7 +2,7 @@
 
 use super::{Flaw, Row, Store, Table, micros};
 use async_trait::async_trait;
-use dlock_core::record::{Purge, Purger, Record, RecordStore, Snapshot};
+use dlock_core::backend::record::{Purge, Purger, Record, RecordStore, Snapshot};
 use dlock_core::{LockKey, Result};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};

@@ -1,7 +1,7 @@
 //! Bugs in the listing of records.
 
 use super::{Flaw, Store};
-use dlock_core::record::Snapshot;
+use dlock_core::backend::record::Snapshot;
 use dlock_core::{Clock, Error, ErrorKind, LockKey, LocksBuilder, Result};
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt};

@@ -1,7 +1,7 @@
 //! Bugs that change a record while it is written.
 
 use super::{Flaw, Store};
-use dlock_core::record::{Holder, Record, StoreTime};
+use dlock_core::backend::record::{Holder, Record, StoreTime};
 use dlock_core::{HolderId, Mode};
 use std::time::Duration;
 

@@ -3,11 +3,13 @@
 mod overload;
 
 use async_trait::async_trait;
-use dlock_core::backend::{Note, NoteStore, Parked};
+use dlock_core::backend::{
+    Attempt, Capabilities, Deadline, Lease, LockBackend, Note, NoteStore, Parked, Release, Request,
+};
 use dlock_core::memory::Memory;
 use dlock_core::{
-    Attempt, Capabilities, Clock, Deadline, Effect, Error, ErrorKind, FencingToken, HolderId, Job, JobOutcome, Lease,
-    LockBackend, LockGuard, LockInfo, LockKey, Locks, LocksBuilder, Moment, Release, Request, Result, Ticket,
+    Clock, Effect, Error, ErrorKind, FencingToken, HolderId, Job, JobOutcome, LockGuard, LockInfo, LockKey, Locks,
+    LocksBuilder, Moment, Result, Ticket,
 };
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};

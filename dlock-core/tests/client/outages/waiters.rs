@@ -4,8 +4,8 @@ use super::{FOR_EVER, REFUSALS, assert_seconds};
 use crate::fake_store::FakeStore;
 use crate::support::{Hooked, SECOND, Step};
 use dlock_core::ErrorKind::{InvalidConfig, Unauthorized, Unavailable};
+use dlock_core::backend::record::RecordStore;
 use dlock_core::memory::Memory;
-use dlock_core::record::RecordStore;
 use dlock_core::{Error, Locks};
 use std::time::Duration;
 

@@ -7,7 +7,7 @@ use azure_core::cloud::CustomConfiguration;
 use azure_core::error::ErrorKind;
 use azure_core::http::headers::Headers;
 use azure_core::http::{AsyncRawResponse, ClientOptions, Request, RetryOptions, Transport};
-use dlock_core::input::TlsOptions;
+use dlock_core::backend::input::TlsOptions;
 use dlock_core::{Clock, Effect, Error, Result};
 use dlock_http::{Bytes, HttpClient, Proxy, Reply, http, is_local_identity_service};
 use serde_json::Value;

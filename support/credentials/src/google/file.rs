@@ -1,7 +1,7 @@
 //! [`CredentialsFile`]: finds and reads a file with Google credentials.
 
 use crate::variable;
-use dlock_core::input::read_file;
+use dlock_core::backend::input::read_file;
 use dlock_core::{Error, Result};
 use serde_json::Value;
 use std::fmt;

@@ -2,7 +2,8 @@
 
 use super::file::CredentialsFile;
 use crate::text_of;
-use dlock_core::{Clock, Error, ErrorKind, Result, locked};
+use dlock_core::backend::locked;
+use dlock_core::{Clock, Error, ErrorKind, Result};
 use dlock_http::{CredentialCache, Fetch, Fetched};
 use google_cloud_auth::credentials::{
     AccessTokenCredentials, external_account, external_account_authorized_user, impersonated, user_account,
