@@ -28,8 +28,8 @@ pub(crate) async fn adopt<DB: Dialect>(pool: Pool<DB>, options: SqlOptions) -> R
         Some(Obstacle::NoAutocommit) => autocommit_is_off(),
         _ => table.explain(error, Caller::Store),
     })?;
-    if let Some(schema) = reply.rows.first().and_then(|row| row.key.as_deref()) {
-        table.name = DB::in_schema(&String::from_utf8_lossy(schema), &table.options.table);
+    if let Some(schema) = reply.rows.first().and_then(|row| row.record.as_deref()) {
+        table.name = DB::in_schema(schema, &table.options.table);
         table.sql = DB::statements(&table.name, table.options.pooler);
         table.connections.found_table.get_or_init(|| table.name.identifier.clone());
     }

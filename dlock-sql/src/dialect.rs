@@ -50,7 +50,7 @@ pub trait Dialect: Database {
         None
     }
 
-    /// A query whose key is the schema in which the session finds the table, or would create it.
+    /// A query whose `record` is the schema in which the session finds the table, or would create it.
     fn find_schema(table: &str) -> String;
 
     fn in_schema(schema: &str, table: &str) -> TableName;

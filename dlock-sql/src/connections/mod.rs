@@ -258,8 +258,9 @@ impl<DB: Dialect> Connections<DB> {
                     self.discard_idle_outside_transactions();
                 }
             }
-            // If the server has interrupted the precondition, that has left a transaction of its own open.
-            Err(error) if classify(error).0 == Problem::Busy && self.has_precondition() => borrowed.discard(),
+            Err(error @ sqlx::Error::Database(_)) if classify(error).0 == Problem::Busy && self.has_precondition() => {
+                self.return_after_interruption(borrowed);
+            }
             Err(error) if error.as_database_error().is_some() => self.idle.return_to_pool(borrowed),
             _ => borrowed.discard(),
         }

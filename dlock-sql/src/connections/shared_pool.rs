@@ -69,6 +69,18 @@ impl<DB: Dialect> Connections<DB> {
         }
     }
 
+    /// Returns a connection to the pool after the server has interrupted its request, as `statement_timeout` does.
+    /// Closes it instead if it is in a transaction, which an interrupted precondition leaves open.
+    pub(super) fn return_after_interruption(self: &Arc<Self>, mut borrowed: Borrowed<DB>) {
+        let this = self.clone();
+        self.runtime.spawn(async move {
+            match this.exchange(&mut borrowed, &Statement::probe(), Clock::system().now() + PING).await {
+                Ok(_) => this.idle.return_to_pool(borrowed),
+                Err(_) => borrowed.discard(),
+            }
+        });
+    }
+
     pub(super) fn has_precondition(&self) -> bool {
         locked(&self.precondition).is_some()
     }

@@ -10,7 +10,7 @@ use crate::statements::table_name::TableName;
 /// Overflows unless `autocommit` is on. A pooler might send a request that begins with `SELECT` to a replica.
 const AUTOCOMMIT: &str = "DO 0; SELECT 1 FROM DUAL WHERE ~0 + (@@autocommit = 0) = 0";
 
-pub(super) const FIND_SCHEMA: &str = "SELECT CAST(DATABASE() AS BINARY) AS `key`";
+pub(super) const FIND_SCHEMA: &str = "SELECT CONVERT(DATABASE() USING utf8mb4) AS record";
 
 pub(super) fn preconditions(has_pooler: bool) -> &'static [Precondition] {
     if has_pooler { &[by_variable, by_xa, by_setting] } else { &[by_variable, by_setting] }

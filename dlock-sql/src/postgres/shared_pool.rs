@@ -27,8 +27,8 @@ pub(super) fn obstacle(error: &sqlx::Error) -> Option<Obstacle> {
 
 pub(super) fn find_schema(table: &str) -> String {
     format!(
-        "SELECT convert_to(coalesce((SELECT nspname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE \
-         c.oid = to_regclass('{table}')), current_schema()), 'UTF8') AS key"
+        "SELECT coalesce((SELECT nspname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE \
+         c.oid = to_regclass('{table}')), current_schema())::text AS record"
     )
 }
 

@@ -175,6 +175,24 @@ async fn init_builds_the_index_outside_transactions<DB: Database>(server: &Serve
     assert_eq!(server.sql("SELECT count(*) FROM writes"), "3");
 }
 
+async fn locks_work_with_escaped_bytea(server: &Server) {
+    let pool = pool_of::<Postgres>(&server.url(), 1);
+    on_all(&pool, "SET bytea_output = escape").await;
+    assert!(runs_job(&client(&pool, "table=escaped_locks").await.unwrap(), "escaped").await);
+}
+
+async fn statement_timeout_costs_no_connection(server: &Server) {
+    let pool = pool_of::<Postgres>(&server.url(), 1);
+    let locks = client(&pool, "").await.unwrap();
+    on_all(&pool, "CREATE TEMPORARY TABLE of_session (id bigint); SET statement_timeout = 300").await;
+    let migration = pool_of::<Postgres>(&server.url(), 1);
+    on_all(&migration, "BEGIN; LOCK dlock_locks").await;
+    let error = locks.inspect("k").await.unwrap_err();
+    assert!(error.chain().to_string().contains("statement timeout"), "{}", error.chain());
+    on_all(&migration, "ROLLBACK").await;
+    on_all(&pool, "SELECT id FROM of_session").await;
+}
+
 async fn all_cases<DB: Database>(server: &Server) {
     server.sql("CREATE TABLE writes (id bigint)");
     connect(&format!("{}?create=true", server.url())).await.unwrap();
@@ -192,7 +210,10 @@ async fn all_cases<DB: Database>(server: &Server) {
 
 #[tokio::test]
 async fn sessions_of_a_service_affect_no_lock_in_postgres() {
-    all_cases::<Postgres>(&Server::postgres()).await;
+    let server = Server::postgres();
+    all_cases::<Postgres>(&server).await;
+    Box::pin(locks_work_with_escaped_bytea(&server)).await;
+    Box::pin(statement_timeout_costs_no_connection(&server)).await;
 }
 
 #[tokio::test]
