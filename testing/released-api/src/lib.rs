@@ -8,6 +8,8 @@ mod commit_5c2d6800;
 #[rustfmt::skip]
 mod commit_7c605ca7;
 #[rustfmt::skip]
+mod commit_8a0b2076;
+#[rustfmt::skip]
 mod commit_8da21bd8;
 mod commit_953303f;
 #[rustfmt::skip]
