@@ -38,8 +38,8 @@
 //! - **The fence does not log in again.** If the server needs a password, give your client
 //!   `ConnectOptions::with_auto_token_refresh`.
 //! - **After a restore of the etcd that has the locks**, tokens decrease with its revisions. A fence in another store
-//! or   cluster then rejects new holders too, and acquiring again does not help. Restore with `--bump-revision` and
-//! `--mark-compacted`, or give all clients a `token_offset` that is larger than every stored token.
+//!   or cluster then rejects new holders too, and acquiring again does not help. Restore with `--bump-revision` and
+//!   `--mark-compacted`, or give all clients a `token_offset` that is larger than every stored token.
 //!
 //! # Compared with Go's `IsOwner`
 //!

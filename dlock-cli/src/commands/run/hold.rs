@@ -159,7 +159,10 @@ impl Hold<'_> {
             if cause == Some(LostCause::Revoked) && self.plan.has_ticket() {
                 return Failure::new(
                     LOST,
-                    format!("{} was lost: its ticket was released, adopted or broken", self.taken.name()),
+                    format!(
+                        "{} was lost: its ticket was released, adopted or broken, or the store lost its data",
+                        self.taken.name()
+                    ),
                 );
             }
             return lost(self.taken.first_to_end(), cause.unwrap_or(LostCause::Expired));
