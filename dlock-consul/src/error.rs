@@ -72,12 +72,12 @@ fn classify(status: u16, text: &str, scope: &Scope) -> (ErrorKind, Effect, Strin
         _ if is("ACL not found") => (
             ErrorKind::Unauthorized,
             Effect::NotApplied,
-            "the servers refused the credentials; check the ACL token in the URL or in CONSUL_HTTP_TOKEN".to_owned(),
+            "the servers rejected the credentials; check the ACL token in the URL or in CONSUL_HTTP_TOKEN".to_owned(),
         ),
         401 => (
             ErrorKind::Unauthorized,
             Effect::NotApplied,
-            "the server, or a proxy in front of it, refused the credentials; check CONSUL_HTTP_AUTH and the ACL token"
+            "the server, or a proxy in front of it, rejected the credentials; check CONSUL_HTTP_AUTH and the ACL token"
                 .to_owned(),
         ),
         _ if is("Enterprise feature") => (
@@ -125,7 +125,7 @@ fn classify(status: u16, text: &str, scope: &Scope) -> (ErrorKind, Effect, Strin
             ErrorKind::InvalidConfig,
             Effect::NotApplied,
             format!(
-                "the servers refuse the key prefix {prefix:?}; use only letters, digits, hyphens, underscores and \
+                "the servers reject the key prefix {prefix:?}; use only letters, digits, hyphens, underscores and \
                  slashes"
             ),
         ),
@@ -144,7 +144,7 @@ fn classify(status: u16, text: &str, scope: &Scope) -> (ErrorKind, Effect, Strin
                 .to_owned(),
         ),
         400 | 404 | 405 | 409 | 413 => {
-            (ErrorKind::Unexpected, Effect::NotApplied, "the server refused a request".to_owned())
+            (ErrorKind::Unexpected, Effect::NotApplied, "the server rejected a request".to_owned())
         }
         _ => (ErrorKind::Unavailable, Effect::Unknown, "the server responded with an error".to_owned()),
     }

@@ -72,7 +72,7 @@ pub(crate) fn refusal(reply: &Reply, settings: &Settings) -> Error {
             (ErrorKind::Unavailable, message.to_owned())
         }
         Status::Unauthorized if reply.status == 401 => {
-            let message = "the service refused the credentials; check the key or the token, and this machine's clock";
+            let message = "the service rejected the credentials; check the key or the token, and this machine's clock";
             (ErrorKind::Unauthorized, message.to_owned())
         }
         Status::Unauthorized => {

@@ -129,7 +129,7 @@ async fn wrong_credentials_and_containers_are_reported_with_what_to_do() {
     let server = CosmosServer::start();
     let error = connect(&server.url().replace("c2VjcmV0", "b3RoZXI%3D")).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unauthorized, "{}", error.chain());
-    assert!(error.to_string().contains("refused the credentials"), "{error}");
+    assert!(error.to_string().contains("rejected the credentials"), "{error}");
     let error = connect(&server.url()).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidConfig, "{}", error.chain());
     assert!(error.to_string().contains("az cosmosdb sql container create"), "{error}");

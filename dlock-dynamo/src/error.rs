@@ -87,11 +87,11 @@ fn from_proxy<E: ServiceError>(error: &SdkError<E>) -> Option<Error> {
     let status = error.raw_response().map(|reply| reply.status().as_u16());
     let is_tunnel = matches!(error, SdkError::DispatchFailure(_)) && text.contains("tunnel error");
     let (kind, message) = if status == Some(407) || (is_tunnel && text.contains("proxy authorization required")) {
-        (ErrorKind::Unauthorized, "the proxy refused the login; write its URL as http://user:password@host:port")
+        (ErrorKind::Unauthorized, "the proxy rejected the login; write its URL as http://user:password@host:port")
     } else if status == Some(403) && code(error).is_empty() {
         (
             ErrorKind::Unauthorized,
-            "a proxy or a firewall refused the request; allow the service there, or add it to NO_PROXY",
+            "a proxy or a firewall rejected the request; allow the service there, or add it to NO_PROXY",
         )
     } else if is_tunnel {
         (
@@ -127,10 +127,10 @@ pub(crate) fn from_sdk<E: ServiceError>(error: SdkError<E>, was_sent: bool, tabl
             )
         }
         (ErrorKind::Unauthorized, code) if is_skewed(code) => {
-            "the service refused the signature; check the secret key of the credentials, and this machine's clock"
+            "the service rejected the signature; check the secret key of the credentials, and this machine's clock"
                 .to_owned()
         }
-        (ErrorKind::Unauthorized, _) => "there are no credentials, or the service refused them; check \
+        (ErrorKind::Unauthorized, _) => "there are no credentials, or the service rejected them; check \
                                          AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN"
             .to_owned(),
         (ErrorKind::InvalidConfig, "ResourceNotFoundException") => {
@@ -140,7 +140,7 @@ pub(crate) fn from_sdk<E: ServiceError>(error: SdkError<E>, was_sent: bool, tabl
             "the table {table:?} does not have the expected keys, which are the string {KEY} as partition key and no \
              sort key; a table's keys can't be changed, so name a new table in the URL, and run `dlock init`"
         ),
-        (ErrorKind::InvalidConfig, _) => "the service refused the request as invalid".to_owned(),
+        (ErrorKind::InvalidConfig, _) => "the service rejected the request as invalid".to_owned(),
         (ErrorKind::Unavailable, code) if is_throttled(code) => explain_throttling(&error, table),
         (ErrorKind::Unavailable, _) if is_connection_refused(&error) => {
             "the service did not respond; check the endpoint, and the proxy if HTTP_PROXY is set".to_owned()

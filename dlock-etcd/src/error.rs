@@ -219,7 +219,7 @@ pub(crate) fn from_etcd(error: EtcdError) -> Error {
         ErrorKind::Unauthorized if says(&error, "user name is empty") => {
             "the server requires credentials; put a valid user and password in the URL"
         }
-        ErrorKind::Unauthorized => "the server refused the credentials; check the user and the password",
+        ErrorKind::Unauthorized => "the server rejected the credentials; check the user and the password",
         ErrorKind::InvalidConfig => {
             "the server does not accept the settings in the URL; check the hosts, the user and the TLS parameters"
         }
@@ -240,7 +240,7 @@ pub(crate) fn from_etcd(error: EtcdError) -> Error {
              learner"
         }
         ErrorKind::Unavailable => "the server did not answer, or can't serve requests now",
-        _ => "the server answered with an error",
+        _ => "the server responded with an error",
     };
     // The driver prints its cause as a debug dump. If no connection was opened, the innermost cause says it all.
     let innermost = std::iter::successors(source, |&cause| cause.source()).last().map(ToString::to_string);

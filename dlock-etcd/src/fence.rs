@@ -253,7 +253,7 @@ fn failed(error: etcd_client::Error) -> Error {
         _ if is_too_many_operations(&error) => Error::invalid_config(
             "the transaction has too many operations; use at most 124, or four less than the server's --max-txn-ops",
         ),
-        _ if is_invalid(&error) => Error::invalid_config("the server refused the transaction as invalid; correct it"),
+        _ if is_invalid(&error) => Error::invalid_config("the server rejected the transaction as invalid; correct it"),
         _ if is_lease_gone(&error) => {
             Error::invalid_config("the transaction puts a key with an etcd lease that has ended; grant a new lease")
         }

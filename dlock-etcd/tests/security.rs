@@ -374,7 +374,7 @@ async fn credentials_and_permissions_have_their_own_errors_also_behind_a_grpc_pr
         lock("app:hunter2@", "").await.unwrap();
         for (login, path, words) in [
             ("", "", "requires credentials"),
-            ("app:wrong@", "", "refused the credentials"),
+            ("app:wrong@", "", "rejected the credentials"),
             ("app:hunter2@", "/elsewhere", "lacks a permission"),
             ("reader:x@", "", "lacks a permission"),
         ] {

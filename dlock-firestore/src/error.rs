@@ -96,7 +96,7 @@ impl Refusal {
                  roles/datastore.viewer to list them"
             }
             (_, ErrorKind::Unauthorized) => {
-                "the service refused the credentials; check the credentials file and this machine's clock"
+                "the service rejected the credentials; check the credentials file and this machine's clock"
             }
             (_, ErrorKind::InvalidConfig) => {
                 "the database does not exist, or is not in native mode; create it with: gcloud firestore databases \

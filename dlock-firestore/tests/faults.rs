@@ -121,7 +121,7 @@ async fn wrong_rights_and_databases_are_reported_with_what_to_do() {
     let (server, proxy, locks) = set_up("").await;
     let url = FirestoreServer::url_at(&proxy.address());
     for (code, status, word) in
-        [(403, "PERMISSION_DENIED", "roles/datastore.user"), (401, "UNAUTHENTICATED", "refused the credentials")]
+        [(403, "PERMISSION_DENIED", "roles/datastore.user"), (401, "UNAUTHENTICATED", "rejected the credentials")]
     {
         proxy.refuse(move |_| refusal(code, status));
         for error in [locks.lock("k").try_acquire().await.unwrap_err(), connect(&url).await.unwrap_err()] {

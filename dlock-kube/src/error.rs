@@ -87,7 +87,7 @@ fn cause_of_denial(text: &str) -> Option<(ErrorKind, &'static str)> {
     } else if has("denied the request") || has("denied request") {
         (
             ErrorKind::Unauthorized,
-            "an admission policy or webhook refuses the Lease in the namespace {}; exempt Leases from it",
+            "an admission policy or webhook rejects the Lease in the namespace {}; exempt Leases from it",
         )
     } else {
         return None;
@@ -106,7 +106,7 @@ fn classify(status: u16, had_access: bool) -> (ErrorKind, Effect, &'static str) 
     let (kind, message) = match status {
         401 => (
             ErrorKind::Unauthorized,
-            "the API server refused the credentials; log in again, or check the token, and that the \
+            "the API server rejected the credentials; log in again, or check the token, and that the \
              server has https://",
         ),
         // After a restart, an API server denies access until it has loaded all roles.
@@ -127,7 +127,7 @@ fn classify(status: u16, had_access: bool) -> (ErrorKind, Effect, &'static str) 
         408 => (ErrorKind::Unavailable, "the request did not reach the API server in time"),
         // The API server does not say whether it carried out the request.
         500.. => return (ErrorKind::Unavailable, Effect::Unknown, "the API server can't serve requests at the moment"),
-        _ => (ErrorKind::Unexpected, "the API server refused a request"),
+        _ => (ErrorKind::Unexpected, "the API server rejected a request"),
     };
     (kind, Effect::NotApplied, message)
 }

@@ -88,7 +88,7 @@ pub(crate) fn explain(error: &mongodb::error::Error) -> Error {
         }
         Cause::Authentication { .. } => (ErrorKind::Unauthorized, Effect::NotApplied, WRONG_LOGIN),
         Cause::InvalidArgument { message, .. } => {
-            return Error::invalid_config(format!("MongoDB's driver refuses the URL ({message}); correct it"));
+            return Error::invalid_config(format!("MongoDB's driver rejects the URL ({message}); correct it"));
         }
         Cause::InvalidTlsConfig { .. } => {
             (ErrorKind::InvalidConfig, Effect::NotApplied, "the ca file or the cert file can't be used; check them")
@@ -113,7 +113,7 @@ pub(crate) fn explain(error: &mongodb::error::Error) -> Error {
 
 const LACKS_FEATURE: &str = "the server lacks a feature that locks need; use MongoDB itself, version 5.0 or newer";
 pub(crate) const NO_LOGIN: &str = "the server needs credentials; log in with a user and a password in the URL";
-const WRONG_LOGIN: &str = "the server refused the credentials; check the user, the password and authSource";
+const WRONG_LOGIN: &str = "the server rejected the credentials; check the user, the password and authSource";
 
 /// Explains an error code of the server.
 pub(crate) fn refused(code: i32, reason: &str) -> Error {
@@ -128,7 +128,7 @@ pub(crate) fn refused(code: i32, reason: &str) -> Error {
         18 => (ErrorKind::Unauthorized, Effect::NotApplied, WRONG_LOGIN),
         8_000 if reason.starts_with("bad auth") => (ErrorKind::Unauthorized, Effect::NotApplied, WRONG_LOGIN),
         8_000 => {
-            (ErrorKind::Unauthorized, Effect::NotApplied, "Atlas refused the request; check the user and its roles")
+            (ErrorKind::Unauthorized, Effect::NotApplied, "Atlas rejected the request; check the user and its roles")
         }
         10_107 | 13_435 | 13_436 => (ErrorKind::Unavailable, Effect::Unknown, NO_PRIMARY),
         50 | 64 => (
@@ -140,7 +140,7 @@ pub(crate) fn refused(code: i32, reason: &str) -> Error {
         73 | 121 | 166 | 13_297 => (
             ErrorKind::InvalidConfig,
             Effect::NotApplied,
-            "the server refuses this collection for locks; name another one with database= and collection=",
+            "the server rejects this collection for locks; name another one with database= and collection=",
         ),
         NO_API_VERSION => (
             ErrorKind::InvalidConfig,

@@ -7,7 +7,7 @@ pub(crate) static TABLE: StoreTable = StoreTable::new("mongo", &["mongodb", "mon
     .ports(&[("mongodb", 27017)])
     .properties(&[Property::HostList, Property::UserIsNoSecret])
     .parameters(&[
-        Parameter::setting("database", "The database that has the locks, if the path is only for the login.")
+        Parameter::setting("database", "The database that has the locks, if the path is only for authentication.")
             .default("the path; `dlock` if that is empty or `admin`")
             .selects_locks(),
         Parameter::setting(
@@ -24,8 +24,8 @@ pub(crate) static TABLE: StoreTable = StoreTable::new("mongo", &["mongodb", "mon
         Parameter::secret("authMechanismProperties", "The settings of that mechanism."),
         Parameter::text("appName", "The client's name in the server's log.").default("`dlock`"),
         Parameter::setting("tls", "`true` connects with TLS. Also `ssl`.").default("on with `+srv`, `ca` or `cert`"),
-        Parameter::file("ca", "A PEM file with the authorities to trust. Also `tlsCAFile`.")
-            .default("Mozilla's authorities"),
+        Parameter::file("ca", "A PEM file with the trusted CA certificates. Also `tlsCAFile`.")
+            .default("Mozilla's CA certificates"),
         Parameter::file("cert", "One PEM file with the client's certificate and key. Also `tlsCertificateKeyFile`."),
         Parameter::POLL.default("`250ms`, if no change stream wakes them"),
         Parameter::PURGE_AFTER,

@@ -183,7 +183,7 @@ pub(crate) fn no_greeting() -> Error {
 
 fn login_refused() -> Error {
     let message =
-        "the server refused the login; check the credentials in the URL (dlock reads no NATS_ variables or contexts)";
+        "the server rejected the login; check the credentials in the URL (dlock reads no NATS_ variables or contexts)";
     Error::new(ErrorKind::Unauthorized, message).with_effect(Effect::NotApplied)
 }
 

@@ -98,10 +98,10 @@ impl Refusal {
             ),
             (404, "NoSuchBucket" | "ContainerNotFound" | "ResourceNotFound") => (ErrorKind::InvalidConfig, MISSING),
             _ if self.is_bad_signature() => {
-                (ErrorKind::Unauthorized, "refused the signature; check the credentials and this machine's clock")
+                (ErrorKind::Unauthorized, "rejected the signature; check the credentials and this machine's clock")
             }
             _ if self.is_failed_authentication() => {
-                (ErrorKind::Unauthorized, "refused the credentials; check that they are correct and have not expired")
+                (ErrorKind::Unauthorized, "rejected the credentials; check that they are correct and have not expired")
             }
             (403, _) => (ErrorKind::Unauthorized, DENIED),
             // A redirect without an error code may come from a proxy, for example during maintenance.

@@ -115,7 +115,7 @@ pub(crate) fn from_redis(error: RedisError) -> Error {
     {
         let advice =
             if kind == ErrorKind::Unauthorized { "grant the user this permission" } else { "allow it in scripts" };
-        let message = format!("the server refused the command {name}, which the lock's script needs; {advice}");
+        let message = format!("the server rejected the command {name}, which the lock's script needs; {advice}");
         return Error::new(kind, message).with_effect(effect).with_source(error);
     }
     // The server repeats the arguments of an unknown command, and those of `HELLO` include the password. So leave out
@@ -170,7 +170,7 @@ pub(crate) fn from_redis(error: RedisError) -> Error {
         ErrorKind::InvalidConfig => {
             "the server rejected the settings of the connection; check the parameters of the URL"
         }
-        _ => "the server answered with an error",
+        _ => "the server responded with an error",
     };
     Error::new(kind, message).with_effect(effect).with_source(error)
 }
@@ -184,7 +184,7 @@ fn unauthorized(mut error: RedisError) -> Error {
         }
         "the server requires credentials; put the password in the URL, or set password_file"
     } else if error.code() == Some("WRONGPASS") || error.kind() == Kind::AuthenticationFailed {
-        "the server refused the credentials; check the user and the password"
+        "the server rejected the credentials; check the user and the password"
     } else if lacks_command(&error) {
         "the user lacks a permission for a command; grant +@scripting +@read +@write +@fast +@pubsub +@connection \
          +scan +cluster|slots"

@@ -52,11 +52,11 @@ static TABLE: StoreTable = StoreTable::new("redis", BUILT_SCHEMES, PathKind::Num
             "The Sentinels' name for the primary, if it is not in the path. Also `master_name`, `sentinelMasterId`.",
         )
         .selects_locks(),
-        Parameter::text("sentinel_username", "The user of the Sentinels' own login."),
+        Parameter::text("sentinel_username", "The user name for the Sentinels."),
         Parameter::secret("sentinel_password", "The Sentinels' own password.")
-            .default("the primary's login, if a Sentinel asks for one"),
+            .default("the primary's credentials, if a Sentinel requires authentication"),
         Parameter::file("sentinel_password_file", "A file with the Sentinels' own password."),
-        Parameter::setting("sentinel_tls", "Whether the Sentinels speak TLS, if they differ from the primary.")
+        Parameter::setting("sentinel_tls", "Whether the Sentinels use TLS, if they differ from the primary.")
             .default("as the scheme says"),
     ]);
 

@@ -37,7 +37,7 @@ pub(crate) fn from_zk(error: Zk) -> Error {
              does not support SASL)"
         }
         (ErrorKind::Unauthorized, _) => {
-            "the server refused the credentials; check the user and the password (dlock does not support SASL)"
+            "the server rejected the credentials; check the user and the password (dlock does not support SASL)"
         }
         (ErrorKind::Unavailable, Zk::NoHosts) => {
             "no server accepts a connection; check the hosts in the URL, and whether this machine has reached the \

@@ -59,7 +59,7 @@ const TLS_CAUSES: &[(&[&str], &str)] = &[
     ),
     (
         &["alert: ProtocolVersion", "alert: HandshakeFailure", "peer is incompatible"],
-        "the server refused the TLS handshake; check that it offers TLS 1.2 or 1.3, and whether it needs cert= and \
+        "the server rejected the TLS handshake; check that it offers TLS 1.2 or 1.3, and whether it needs cert= and \
          key=",
     ),
 ];

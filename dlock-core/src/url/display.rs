@@ -98,7 +98,7 @@ impl StoreUrl {
         let Some(doubt) = self.spelling.doubt else { return error };
         let happened = match error.kind() {
             ErrorKind::Unavailable => "the store can't be reached",
-            ErrorKind::Unauthorized => "the store refused the credentials",
+            ErrorKind::Unauthorized => "the store rejected the credentials",
             _ => "the store can't be used",
         };
         let plain = Error::new(error.kind(), format!("{happened}; {}", doubt.advice())).with_effect(error.effect());

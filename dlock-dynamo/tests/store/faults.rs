@@ -344,7 +344,7 @@ async fn advice_fits_the_reason_of_a_refusal() {
         ("ThrottlingException", maximum, "maximum on-demand throughput"),
         ("RequestLimitExceeded", nothing, "account's throughput quota"),
         ("TransactionConflictException", nothing, "another transaction"),
-        ("ValidationException", too_large, "refused the request as invalid"),
+        ("ValidationException", too_large, "rejected the request as invalid"),
         ("ValidationException", other_keys, "expected keys"),
     ] {
         proxy.act(move |_| Action::RefuseWith(code, fields));

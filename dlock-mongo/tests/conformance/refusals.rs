@@ -36,7 +36,7 @@ pub(crate) async fn missing_rights_and_wrong_passwords_are_named() {
         MongoServer::start_with(&MongoOptions { arguments: &["--setParameter=enableTestCommands=1"], ..with_users() });
     let url = server.url();
     let root = root(&url, SECRET).await;
-    assert_error(connect(&as_user(&url, "root", "hunter2x")).await, Unauthorized, "refused the credentials");
+    assert_error(connect(&as_user(&url, "root", "hunter2x")).await, Unauthorized, "rejected the credentials");
     assert_error(connect(&url).await, Unauthorized, "needs credentials; log in");
     // A server that shuts down interrupts a login, although the password is right.
     for code in [91, 11_600] {

@@ -66,7 +66,7 @@ async fn command_that_a_script_may_not_run_is_named() {
     for command in ["TIME", "GET", "SET"] {
         let service = RedisService::start(&[command]);
         let error = connect(&service.url()).await.lock("k").try_acquire().await.unwrap_err();
-        check_error(&error, ErrorKind::Unexpected, &format!("refused the command {command},"));
+        check_error(&error, ErrorKind::Unexpected, &format!("rejected the command {command},"));
     }
     let users = vec!["app on nopass ~* &* +@all -time".to_owned()];
     let server = RedisServer::start_with(&RedisOptions { users, ..RedisOptions::default() });
@@ -74,6 +74,6 @@ async fn command_that_a_script_may_not_run_is_named() {
     check_error(
         &locks.lock("k").try_acquire().await.unwrap_err(),
         ErrorKind::Unauthorized,
-        "refused the command TIME,",
+        "rejected the command TIME,",
     );
 }

@@ -16,7 +16,7 @@ pub(crate) fn from_http(error: impl StdError + Send + Sync + 'static, was_sent: 
         let (kind, message) = if has_cause(&error, |cause| cause.to_string().contains(PROXY_LOGIN)) {
             (
                 ErrorKind::Unauthorized,
-                format!("the proxy {proxy} refused the login; write its URL as http://user:password@host:port"),
+                format!("the proxy {proxy} rejected the login; write its URL as http://user:password@host:port"),
             )
         } else {
             (

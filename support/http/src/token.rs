@@ -66,7 +66,7 @@ impl AccessToken {
         let (kind, message) = if is_temporary {
             (ErrorKind::Unavailable, "the token server can't answer now")
         } else {
-            (ErrorKind::Unauthorized, "the token server refused the credentials")
+            (ErrorKind::Unauthorized, "the token server rejected the credentials")
         };
         if !reply.status.is_success() {
             let answer = String::from_utf8_lossy(&reply.body).into_owned();

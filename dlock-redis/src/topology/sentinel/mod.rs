@@ -264,7 +264,7 @@ impl Shared {
         };
         let socket = dialer.dial(address, on_push).await.map_err(|error| match error.kind() {
             ErrorKind::Unauthorized => {
-                let message = "the Sentinel refused the credentials; set sentinel_password, and sentinel_username if \
+                let message = "the Sentinel rejected the credentials; set sentinel_password, and sentinel_username if \
                                it has users";
                 Error::new(ErrorKind::Unauthorized, message)
             }
