@@ -151,7 +151,8 @@ pub(crate) fn test(mut options: Test) -> TaskResult {
         for test in already_run.get(&job.name).into_iter().flatten() {
             job.with_exact_names().arg(format!("--skip={test}"));
         }
-        if options.strict {
+        // The suite's unit tests check that it repeats a late case.
+        if options.strict && job.name != "dlock-conformance/unit" {
             job.command.env(STRICT, "1");
         }
     }
