@@ -95,6 +95,7 @@
 //!
 //! [`registry`] lists the stores that can use your own pool, client or credentials. To add a store, implement
 //! [`backend::LockBackend`] and [`backend::Lease`], and prove it with the conformance suite, `dlock-conformance`.
+//! [The guide](manual::add_a_store) also shows two shorter ways, for stores with compare-and-swap or with sessions.
 
 pub mod blocking;
 pub mod manual;

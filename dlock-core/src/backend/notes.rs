@@ -42,8 +42,8 @@ pub trait NoteStore: Send + Sync {
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>>;
 }
 
-/// No API. Keeps most requests for notes outside a pool of connections. A thousand jobs would otherwise stand in
-/// front of each request for a lock (rule K5).
+/// For dlock's own stores only. Keeps most requests for notes outside a pool of connections, because a thousand jobs
+/// would otherwise delay each request for a lock.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct NoteTurns(Semaphore);

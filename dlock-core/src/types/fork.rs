@@ -3,7 +3,7 @@
 use rand::TryRngCore;
 use rand::rngs::OsRng;
 
-/// Returns 64 random bits for an id or a version (rule E2).
+/// Returns 64 random bits for an id or a version.
 ///
 /// The bits come from the operating system. A generator in the process, such as `rand::random`, would give two forked
 /// workers the same numbers.
