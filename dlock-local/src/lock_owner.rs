@@ -1,5 +1,7 @@
 //! [`lock_owner`]: finds the process that has SQLite's write lock.
 
+use std::fs::File;
+use std::io::{BufRead, BufReader};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
@@ -15,8 +17,9 @@ pub(crate) fn lock_owner(lock_file: &Path) -> Option<String> {
     let mut index = lock_file.as_os_str().to_owned();
     index.push("-shm");
     let inode = std::fs::metadata(index).ok()?.ino();
-    let locks = std::fs::read_to_string("/proc/locks").ok()?;
-    let pid = locks.lines().find_map(|line| owner_in(line, inode))?;
+    // The kernel skips a line if another lock ends between two reads, and `read_to_string` starts with tiny reads.
+    let locks = BufReader::new(File::open("/proc/locks").ok()?);
+    let pid = locks.lines().map_while(Result::ok).find_map(|line| owner_in(&line, inode))?;
     let program = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     Some(format!("process {pid} ({})", program.trim()))
 }
