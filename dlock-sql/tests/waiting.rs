@@ -387,7 +387,10 @@ async fn a_waiter_that_finds_no_room_opens_no_second_connection() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_loop_does_not_starve_a_distant_client_without_a_gate() {
     let server = Server::postgres();
-    let near = connect(&format!("{}?create=true", server.url())).await.unwrap();
+    // The wait grows with the square of the ratio of the round trips (rule E12). Without a relay for the near client,
+    // that ratio would depend on the speed of the CPU.
+    let near_relay = Relay::slow(server.port(), Duration::from_millis(2));
+    let near = connect(&format!("{}?create=true", near_relay.url(&server.url()))).await.unwrap();
     let relay = Relay::slow(server.port(), Duration::from_millis(5));
     let distant = connect(&format!("{}?pooler=true", relay.url(&server.url()))).await.unwrap();
     let busy = async {
