@@ -78,7 +78,9 @@ impl AnyLock {
             }
             // Waiting for all at once would take every free lock for a moment, and others would find none.
             let tried_by = limit.map_or(Moment::MAX, |limit| asked + (limit / 2).max(FIRST_ANSWER));
-            match clock.timeout_at(tried_by, this.try_acquire()).await {
+            let mut first_pass = this.clone();
+            first_pass.choices.iter_mut().for_each(|lock| lock.0.waits_if_busy = true);
+            match clock.timeout_at(tried_by, first_pass.try_acquire()).await {
                 Some(Ok(Some(guard))) => return Ok(guard),
                 Some(Err(error)) if !this.locks.0.store.retry(Stake::Wait, Moment::MAX).outlasts(&error) => {
                     return Err(error);

@@ -49,6 +49,14 @@ async fn hanging_release_means_busy_within_the_timeout() {
 }
 
 #[tokio::test]
+async fn hanging_release_does_not_delay_a_waiting_call_of_any() {
+    let locks = client(&Memory::with_clock(Clock::manual()));
+    let _never_polled = locks.lock("a").acquire().await.unwrap().release();
+    let mut call = Box::pin(locks.any(["a", "b"]).acquire());
+    assert_eq!(poll_once(&mut call).await.unwrap().unwrap().name(), "b");
+}
+
+#[tokio::test]
 async fn failed_release_means_busy_even_if_the_clock_stands_still() {
     let memory = Memory::with_clock(Clock::manual());
     let lock = builder(&memory).op_timeout(SECOND / 5).build().unwrap().lock("a");
