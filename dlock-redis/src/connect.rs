@@ -57,7 +57,8 @@ pub fn driver() -> Driver {
 /// ```no_run
 /// # mod dlocks { pub use {dlock_core::*, dlock_redis as redis}; pub fn registry() -> Registry { Registry::new() } }
 /// async fn connect(client: redis::Client) -> dlocks::Result<dlocks::Locks> {
-///     dlocks::registry().with(dlocks::redis::driver_with(client)).connect("redis://cache.internal:6379?prefix=locks").await
+///     let registry = dlocks::registry().with(dlocks::redis::driver_with(client));
+///     registry.connect("redis://cache.internal:6379?prefix=locks").await
 /// }
 /// ```
 ///
