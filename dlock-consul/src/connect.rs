@@ -41,6 +41,7 @@ pub fn driver() -> Driver {
         Box::pin(async move { Ok(Arc::new(ConsulBackend::connect(&url).await?) as Arc<dyn LockBackend>) })
     })
     .with_login()
+    .with_changing_credentials(|_| std::env::var_os("CONSUL_HTTP_TOKEN_FILE").is_some_and(|file| !file.is_empty()))
     .with_aliases(&[("token", "password"), ("token_file", "password_file"), ("namespace", "ns")])
     .with_registry_only(&["ns", "partition"])
     .with_tls("consul", "consuls", 8501)

@@ -3,7 +3,6 @@
 use dlock_core::backend::{Parameter, PathKind, Property, StoreTable};
 
 pub(crate) static TABLE: StoreTable = StoreTable::new("consul", &["consul", "consuls"], PathKind::Folder)
-    .credential_provider(|| std::env::var_os("CONSUL_HTTP_TOKEN_FILE").is_some_and(|file| !file.is_empty()))
     .examples(&[("Consul", "consul://host:8500")])
     .ports(&[("consul", 8500)])
     .properties(&[Property::HostList])

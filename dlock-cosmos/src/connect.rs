@@ -55,6 +55,7 @@ fn unless_in(url: &StoreUrl, own: Option<Fetch>) -> Option<Fetch> {
 
 fn driver_for(own: Option<Fetch>) -> Driver {
     let for_init = own.clone();
+    let has_provider = own.is_some();
     Driver::from_table(&TABLE, move |url| {
         let own = own.clone();
         async move {
@@ -67,6 +68,7 @@ fn driver_for(own: Option<Fetch>) -> Driver {
         let own = for_init.clone();
         async move { CosmosStore::init_with(&url, unless_in(&url, own)).await }.boxed()
     })
+    .with_changing_credentials(move |url| has_provider || Credentials::come_from_identity(url))
 }
 
 impl CosmosStore {

@@ -65,6 +65,15 @@ impl Credentials {
         Self::with_environment(url, dlock_credentials::variable)
     }
 
+    /// Whether the client logs in with a workload or managed identity, or with `az login`, instead of a fixed secret.
+    pub(crate) fn come_from_identity(url: &StoreUrl) -> bool {
+        let variable = dlock_credentials::variable;
+        let settings = connection_string(url, variable).ok().flatten();
+        let has_secret = ["AZURE_COSMOS_KEY", "AZURE_CLIENT_SECRET"].into_iter().any(|name| variable(name).is_some())
+            || settings.is_some_and(|settings| settings.get("AccountKey").is_some());
+        cfg!(feature = "azure-credentials") && !has_secret
+    }
+
     fn with_environment(url: &StoreUrl, variable: impl Fn(&str) -> Option<String>) -> Result<Self> {
         let application = ["AZURE_TENANT_ID", "AZURE_CLIENT_ID", "AZURE_CLIENT_SECRET"].map(&variable);
         let mut key = url.password().map(str::to_owned).or_else(|| variable("AZURE_COSMOS_KEY"));

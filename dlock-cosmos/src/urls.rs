@@ -3,7 +3,6 @@
 use dlock_core::backend::{Parameter, PathKind, Property, StoreTable};
 
 pub(crate) static TABLE: StoreTable = StoreTable::new("cosmos", &["cosmos"], PathKind::Folder)
-    .credential_provider(|| true)
     .examples(&[("Cosmos DB", "cosmos://account/database/container")])
     .properties(&[Property::BillsRequests, Property::PasswordIsKey])
     .parameters(&[

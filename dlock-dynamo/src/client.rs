@@ -115,6 +115,11 @@ pub(crate) fn credentials_of(url: &StoreUrl) -> Result<Option<SharedCredentialsP
     Ok(Some(SharedCredentialsProvider::new(Credentials::new(key, secret, None, None, "store URL"))))
 }
 
+/// Keys in the environment take precedence over profiles and roles.
+pub(crate) fn standard_credentials_can_change() -> bool {
+    cfg!(feature = "aws-config") && dlock_credentials::variable("AWS_SECRET_ACCESS_KEY").is_none()
+}
+
 #[cfg(not(feature = "aws-config"))]
 fn standard_credentials(_: &str) -> Result<CredentialCache<Credentials>> {
     use dlock_credentials::variable;

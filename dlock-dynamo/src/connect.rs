@@ -1,6 +1,6 @@
 //! The driver, and the other ways to connect.
 
-use crate::client::{client, copy_of, credentials_of};
+use crate::client::{client, copy_of, credentials_of, standard_credentials_can_change};
 use crate::config::{DYNAMO_CAPABILITIES, Settings};
 use crate::store::{DynamoBackend, DynamoStore, StoreInner};
 use crate::table::prepare;
@@ -74,6 +74,7 @@ fn with_key_of(url: &StoreUrl, own: Option<Own>) -> Result<Option<Own>> {
 
 fn driver_for(own: Option<Own>) -> Driver {
     let for_init = own.clone();
+    let has_provider = own.is_some();
     Driver::from_table(&TABLE, move |url| {
         let own = own.clone();
         async move {
@@ -86,6 +87,7 @@ fn driver_for(own: Option<Own>) -> Driver {
         let own = for_init.clone();
         async move { DynamoStore::init_with(&url, with_key_of(&url, own)?).await }.boxed()
     })
+    .with_changing_credentials(move |_| has_provider || standard_credentials_can_change())
 }
 
 impl DynamoStore {

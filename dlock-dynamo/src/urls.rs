@@ -3,7 +3,6 @@
 use dlock_core::backend::{Parameter, PathKind, Property, StoreTable};
 
 pub(crate) static TABLE: StoreTable = StoreTable::new("dynamodb", &["dynamodb"], PathKind::Existing)
-    .credential_provider(|| true)
     .examples(&[("DynamoDB", "dynamodb://table")])
     .scheme_aliases(&[("dynamo", "dynamodb")])
     .properties(&[Property::BillsRequests, Property::PasswordIsKey])

@@ -65,6 +65,7 @@ fn driver_for(own: Option<Fetch>) -> Driver {
         let own = for_init.clone();
         async move { FirestoreStore::init_with(&url, unless_in(&url, own)).await }.boxed()
     })
+    .with_changing_credentials(|_| true)
 }
 
 impl FirestoreStore {

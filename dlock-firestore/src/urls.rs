@@ -3,7 +3,6 @@
 use dlock_core::backend::{Parameter, PathKind, Property, StoreTable};
 
 pub(crate) static TABLE: StoreTable = StoreTable::new("firestore", &["firestore"], PathKind::Folder)
-    .credential_provider(|| true)
     .examples(&[("Firestore", "firestore://project/collection")])
     .properties(&[Property::BillsRequests])
     .parameters(&[

@@ -45,6 +45,8 @@ pub fn driver() -> Driver {
         async move { Ok(Arc::new(KubeBackend::with_store(KubeStore::connect(&url).await?)) as Arc<dyn LockBackend>) }
             .boxed()
     })
+    // Without `endpoint`, the credentials come from the service account's file or from a kubeconfig.
+    .with_changing_credentials(|url| url.param("endpoint").is_none())
     .with_tls_aliases()
 }
 

@@ -3,7 +3,6 @@
 use dlock_core::backend::{Parameter, PathKind, StoreTable};
 
 pub(crate) static TABLE: StoreTable = StoreTable::new("kube", &["kube"], PathKind::Existing)
-    .credential_provider(|| true)
     .examples(&[("Kubernetes", "kube://namespace")])
     .scheme_aliases(&[("k8s", "kube"), ("kubernetes", "kube")])
     .parameters(&[

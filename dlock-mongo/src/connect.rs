@@ -61,10 +61,20 @@ fn driver_for(given: Option<Client>) -> Driver {
         })
     })
     .with_login()
+    .with_changing_credentials(uses_cloud_identity)
     .with_aliases(&in_any_case)
     .with_aliases(ALIASES)
     .with_ignored(IGNORED)
     .with_refused(REFUSED)
+}
+
+/// Whether the driver gets its credentials from a cloud's provider, rather than from keys in the environment.
+fn uses_cloud_identity(url: &StoreUrl) -> bool {
+    match url.param("authMechanism") {
+        Some("MONGODB-OIDC") => true,
+        Some("MONGODB-AWS") => std::env::var_os("AWS_SECRET_ACCESS_KEY").is_none_or(|key| key.is_empty()),
+        _ => false,
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use crate::bucket::{OpenedBucket, create};
 use crate::config::{OBJECT_CAPABILITIES, Provider, Settings};
 use crate::connector::Connector;
-use crate::credentials::ObjectCredentials;
+use crate::credentials::{ObjectCredentials, has_secret_in_environment};
 use crate::probe::probe;
 use crate::requester::Requester;
 use crate::store::{ObjectBackend, ObjectRecordStore, StoreInner};
@@ -72,6 +72,7 @@ fn fitting(url: &StoreUrl, own: Option<ObjectCredentials>) -> Option<ObjectCrede
 
 fn driver_for(own: Option<ObjectCredentials>) -> Driver {
     let for_init = own.clone();
+    let provided_scheme = own.as_ref().map(ObjectCredentials::scheme);
     Driver::from_table(&TABLE, move |url| {
         let own = own.clone();
         async move {
@@ -84,6 +85,7 @@ fn driver_for(own: Option<ObjectCredentials>) -> Driver {
         let own = for_init.clone();
         async move { ObjectRecordStore::init_with(&url, fitting(&url, own)).await }.boxed()
     })
+    .with_changing_credentials(move |url| provided_scheme == Some(url.scheme()) || !has_secret_in_environment(url))
     .with_tls_aliases()
 }
 

@@ -2,8 +2,8 @@
 
 use async_trait::async_trait;
 use dlock_core::backend::locked;
-use dlock_core::{Clock, Error, ErrorKind, Moment, Result};
-use dlock_credentials::text_of;
+use dlock_core::{Clock, Error, ErrorKind, Moment, Result, StoreUrl};
+use dlock_credentials::{text_of, variable};
 use dlock_http::{CredentialCache, Fetch, Fetched, causes};
 use object_store::CredentialProvider;
 use std::error::Error as StdError;
@@ -28,6 +28,27 @@ pub enum ObjectCredentials {
     /// For `az://` URLs.
     #[cfg(feature = "azure")]
     Azure(object_store::azure::AzureCredentialProvider),
+}
+
+/// Whether a variable has a key or a token for the URL's cloud. Unlike a file or an identity, it can't change.
+pub(crate) fn has_secret_in_environment(url: &StoreUrl) -> bool {
+    let names: &[&str] = match url.scheme() {
+        "s3" => &["AWS_SECRET_ACCESS_KEY"],
+        "gs" => &["GOOGLE_BEARER_TOKEN", "GOOGLE_SERVICE_ACCOUNT_KEY"],
+        _ => &[
+            "AZURE_CLIENT_SECRET",
+            "AZURE_STORAGE_ACCESS_KEY",
+            "AZURE_STORAGE_ACCOUNT_KEY",
+            "AZURE_STORAGE_CLIENT_SECRET",
+            "AZURE_STORAGE_CONNECTION_STRING",
+            "AZURE_STORAGE_KEY",
+            "AZURE_STORAGE_MASTER_KEY",
+            "AZURE_STORAGE_SAS_KEY",
+            "AZURE_STORAGE_SAS_TOKEN",
+            "AZURE_STORAGE_TOKEN",
+        ],
+    };
+    names.iter().any(|name| variable(name).is_some())
 }
 
 /// Gives `object_store` the latest credentials of a cache, without waiting. The cache holds values of type `T`.

@@ -3,7 +3,6 @@
 use dlock_core::backend::{Parameter, PathKind, Property, StoreTable};
 
 pub(crate) static TABLE: StoreTable = StoreTable::new("object", &["s3", "gs", "az"], PathKind::Folder)
-    .credential_provider(|| true)
     .examples(&[
         #[cfg(feature = "s3")]
         ("S3", "s3://bucket"),

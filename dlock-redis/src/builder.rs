@@ -119,7 +119,8 @@ impl RedisBuilder {
     /// Returns a driver that uses this builder's credentials, TLS, Sentinels and `wait_replicas` for each URL that
     /// names one of its servers. See [`driver_with`](crate::driver_with).
     pub fn into_driver(self) -> Driver {
-        driver_that(move |of_url| Ok(self.apply_to(of_url)))
+        let can_change = self.dialer.login.can_change();
+        driver_that(move |of_url| Ok(self.apply_to(of_url))).with_changing_credentials(move |_| can_change)
     }
 
     pub(crate) fn apply_to(&self, mut of_url: Self) -> Self {

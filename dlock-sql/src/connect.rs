@@ -8,7 +8,7 @@ use crate::database::SqlDatabase;
 use crate::lock_table::LockTable;
 use crate::options::SqlOptions;
 use crate::store::{MySqlStore, PostgresStore, SqlStore};
-use crate::url::environment::{environment, is_postgres};
+use crate::url::environment::{environment, has_login_file, is_postgres};
 use crate::url::parameters;
 use crate::url::target::Target;
 use crate::urls::TABLE;
@@ -37,9 +37,11 @@ pub fn driver_with<DB: SqlDatabase>(pool: Pool<DB>) -> Driver {
 
 pub(crate) fn driver_for_any_caller<DB: SqlDatabase>(pool: Option<Pool<DB>>) -> Driver {
     let pool_for_init = pool.clone();
+    let has_own_connections = pool.is_none();
     Driver::from_table(&TABLE, move |url| connect(url, pool.clone()).boxed())
         .with_init(move |url| init(url, pool_for_init.clone()).boxed())
         .with_login()
+        .with_changing_credentials(move |url| has_own_connections && has_login_file(url, &environment))
         .with_tls_aliases()
         .with_aliases(parameters::ALIASES)
         .with_ignored(&parameters::IGNORED.split(' ').collect::<Vec<_>>())

@@ -6,6 +6,8 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use tempfile::TempDir;
 
 const URL: &str = "DLOCK_TEST_CLIENT_URL";
+/// If this variable is set, the client wins an election before it takes its lock.
+const AS_CANDIDATE: &str = "DLOCK_TEST_CLIENT_AS_CANDIDATE";
 
 pub(crate) struct Client {
     command: Command,
@@ -26,6 +28,9 @@ async fn process() {
     let Ok(url) = std::env::var(URL) else { return };
     let hold = async {
         let locks = dlocks::connect(&url).await?;
+        if std::env::var_os(AS_CANDIDATE).is_some() {
+            locks.election("leader").spawn("here", |_| std::future::pending()).changed().await?;
+        }
         let guard = locks.lock("job").try_acquire().await?.expect("the lock is free");
         println!("\nclient: held");
         tokio::task::spawn_blocking(|| std::io::stdin().read_to_end(&mut Vec::new())).await.unwrap().unwrap();
@@ -78,6 +83,11 @@ impl Client {
         let mut holder = Holder { output: BufReader::new(process.stdout.take().unwrap()), process };
         let event = holder.next_event();
         if event == "held" { Ok(holder) } else { Err(event) }
+    }
+
+    /// Returns when the client leads, or with the error that has ended its candidate.
+    pub(crate) fn lead(&mut self) -> Result<(), String> {
+        self.env(AS_CANDIDATE, "1").hold().map(drop)
     }
 
     pub(crate) fn lock_and_release(&mut self) -> Result<(), String> {

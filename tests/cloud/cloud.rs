@@ -2,6 +2,7 @@
 //! don't have.
 #![allow(clippy::unwrap_used)]
 
+mod candidates;
 mod client;
 mod endpoints;
 mod faults;

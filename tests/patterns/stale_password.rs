@@ -1,12 +1,19 @@
 //! A candidate on a lazy client starts with a wrong password.
 
 use dlock_fixtures::{RedisOptions, RedisServer};
+use dlocks::redis::{Credentials, RedisBuilder};
 use dlocks::{Candidate, ErrorKind};
-use std::future::pending;
+use std::convert::Infallible;
+use std::future::{pending, ready};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::timeout;
 
 const PATIENCE: Duration = Duration::from_secs(30);
+
+fn server_with_password() -> RedisServer {
+    RedisServer::start_with(&RedisOptions { password: Some("right".to_owned()), ..RedisOptions::default() })
+}
 
 async fn spawn(url: &str) -> Candidate {
     dlocks::connect(url).await.unwrap().election("a").spawn("here", |_| pending())
@@ -14,8 +21,7 @@ async fn spawn(url: &str) -> Candidate {
 
 #[tokio::test]
 async fn candidate_retries_only_a_password_that_can_change() {
-    let server =
-        RedisServer::start_with(&RedisOptions { password: Some("right".to_owned()), ..RedisOptions::default() });
+    let server = server_with_password();
     let address = format!("127.0.0.1:{}?lazy=true", server.port());
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("password");
@@ -36,5 +42,21 @@ async fn candidate_retries_only_a_password_that_can_change() {
     assert_eq!(timeout(PATIENCE, campaign).await.unwrap().unwrap_err().kind(), ErrorKind::Unauthorized);
     timeout(Duration::from_millis(500), candidate.changed()).await.unwrap_err();
     std::fs::write(&file, "right").unwrap();
+    assert!(timeout(PATIENCE, candidate.changed()).await.unwrap().unwrap().is_some());
+}
+
+#[tokio::test]
+async fn candidate_retries_the_token_of_a_provider() {
+    let server = server_with_password();
+    let url = format!("redis://127.0.0.1:{}", server.port());
+    let token = Arc::new(Mutex::new("stale"));
+    let current = token.clone();
+    let provider = move || ready(Ok::<_, Infallible>(Credentials::new(*current.lock().unwrap())));
+    let driver = RedisBuilder::from_url(&url.parse().unwrap()).unwrap().credentials(provider).into_driver();
+    let locks = dlocks::registry().with(driver).connect(&format!("{url}?lazy=true")).await.unwrap();
+    let mut candidate = locks.election("a").spawn("here", |_| pending());
+    assert_eq!(locks.inspect("a").await.unwrap_err().kind(), ErrorKind::Unauthorized);
+    timeout(Duration::from_millis(500), candidate.changed()).await.unwrap_err();
+    *token.lock().unwrap() = "right";
     assert!(timeout(PATIENCE, candidate.changed()).await.unwrap().unwrap().is_some());
 }

@@ -1,6 +1,5 @@
 //! [`Config`]: a client's settings as read from a configuration file.
 
-use super::credentials;
 use crate::api::locks::checked_in_flight;
 use crate::{LockBackend, Locks, LocksBuilder, Result, StoreUrl};
 use std::sync::Arc;
@@ -113,7 +112,6 @@ impl Config {
         settings.in_flight = self.in_flight;
         settings.outage = self.outage;
         settings.wait_through_outages = self.wait_through_outages == Some(true);
-        settings.awaits_credentials = self.lazy == Some(true) && credentials::can_change(&self.url);
         settings.prefix = self.prefix.unwrap_or_default();
         builder
     }

@@ -1,30 +1,49 @@
 //! Decides whether the credentials of a URL can change while the program runs.
 
-use crate::StoreUrl;
-use crate::tls::schemes::TLS_ALIASES;
-use crate::url::display::fold;
 use crate::url::table::Value;
+use crate::{Registry, StoreUrl};
 
-/// Whether the credentials come from a file or a provider. If the URL also contains a secret, that secret may be the
-/// wrong one, so the result is `false`.
-pub(super) fn can_change(url: &StoreUrl) -> bool {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Credentials {
+    /// The URL has none, and the store may need none.
+    Absent,
+    InUrl,
+    Changing,
+}
+
+/// Whether the credentials come from a file or a provider. If the other store of a move has a secret in its URL, that
+/// secret may be the wrong one, so the result is `false`.
+pub(super) fn can_change(registry: &Registry, url: &StoreUrl) -> bool {
     let stores = url.stores_of_move().map_or_else(|| vec![url.clone()], Vec::from);
-    stores.iter().any(has_external_source) && !stores.iter().any(contains_secret)
+    let sources: Vec<_> = stores.iter().map(|store| credentials_of(registry, store)).collect();
+    sources.contains(&Credentials::Changing) && !sources.contains(&Credentials::InUrl)
 }
 
-fn contains_secret(url: &StoreUrl) -> bool {
-    url.password().is_some_and(|password| !password.is_empty())
-        || url.params.iter().any(|(name, value)| !value.is_empty() && url.value_of(name) == Some(Value::Secret))
+fn credentials_of(registry: &Registry, url: &StoreUrl) -> Credentials {
+    // Connecting reports an unknown scheme or a wrong parameter.
+    let Some(driver) = registry.driver_of(url.scheme()) else { return Credentials::Absent };
+    let Ok(url) = driver.translate_for_registry(url) else { return Credentials::Absent };
+    let parameters_with = |kind| {
+        let url = &url;
+        url.params.iter().filter(move |(name, value)| !value.is_empty() && url.value_of(name) == Some(kind))
+    };
+    if url.password().is_some_and(|password| !password.is_empty()) {
+        Credentials::InUrl
+    } else if (driver.has_changing_credentials)(&url) {
+        Credentials::Changing
+    } else if parameters_with(Value::Secret).next().is_some() {
+        Credentials::InUrl
+    // A CA certificate authenticates the server, and not the client.
+    } else if parameters_with(Value::File).any(|(name, path)| name != "ca" && !is_pipe(path)) {
+        Credentials::Changing
+    } else {
+        Credentials::Absent
+    }
 }
 
-fn has_external_source(url: &StoreUrl) -> bool {
-    url.spelling.table.is_some_and(|table| (table.has_credential_provider)())
-        || url.param_names().any(|name| url.value_of(name) == Some(Value::File) && !is_ca(name))
-}
-
-/// A CA certificate authenticates the server, and not the client.
-fn is_ca(name: &str) -> bool {
-    name == "ca" || TLS_ALIASES.iter().any(|(alias, own)| *own == "ca" && fold(alias) == fold(name))
+/// A pipe, as in `password_file=/dev/stdin`, can be read only once.
+fn is_pipe(path: &str) -> bool {
+    std::fs::metadata(path).is_ok_and(|file| !file.is_file())
 }
 
 #[cfg(test)]
@@ -35,9 +54,10 @@ mod tests {
     #[test]
     fn only_files_and_providers_can_change() {
         static PLAIN: StoreTable = StoreTable::new("plain", &["plain"], PathKind::Folder);
-        static CLOUD: StoreTable = StoreTable::new("cloud", &["cloud"], PathKind::Folder).credential_provider(|| true);
+        static CLOUD: StoreTable = StoreTable::new("cloud", &["cloud"], PathKind::Folder);
         let driver = |table| Driver::from_table(table, |_| unreachable!()).with_login().with_tls_aliases();
-        let registry = Registry::new().with(driver(&PLAIN)).with(driver(&CLOUD));
+        let cloud = driver(&CLOUD).with_changing_credentials(|url| url.username().is_none());
+        let registry = Registry::new().with(driver(&PLAIN)).with(cloud);
         for (url, expected) in [
             ("plain://app@host?password_file=/a", true),
             ("plain://host?cert=/a&key=/b", true),
@@ -46,9 +66,13 @@ mod tests {
             ("plain://host", false),
             ("plain://host?sslrootcert=/a", false),
             ("plain://host?cert=/a&pwd=b", false),
-            ("cloud://id:secret@host", false),
+            #[cfg(unix)]
+            ("plain://host?password_file=/dev/null", false),
+            ("cloud://:secret@host", false),
+            ("cloud://host?username=app", false),
+            ("move:plain://:secret@host|cloud://host?token_offset=1000", false),
         ] {
-            assert_eq!(super::can_change(&registry.parse(url).unwrap()), expected, "{url}");
+            assert_eq!(super::can_change(&registry, &registry.parse(url).unwrap()), expected, "{url}");
         }
     }
 }

@@ -14,6 +14,7 @@ use std::fmt;
 use std::sync::Arc;
 
 type Call<T> = dyn Fn(StoreUrl) -> BoxFuture<'static, Result<T>> + Send + Sync;
+type Condition = dyn Fn(&StoreUrl) -> bool + Send + Sync;
 
 const LOGIN_ALIASES: &[(&str, &str)] =
     &[("user", "user"), ("username", "user"), ("password", "password"), ("pass", "password"), ("pwd", "password")];
@@ -34,6 +35,7 @@ pub struct Driver {
     refused: Vec<(&'static str, &'static str)>,
     registry_only: Vec<&'static str>,
     has_login: bool,
+    pub(super) has_changing_credentials: Arc<Condition>,
     tls: Vec<TlsSchemes>,
 }
 
@@ -84,6 +86,7 @@ impl Driver {
             refused: Vec::new(),
             registry_only: Vec::new(),
             has_login: false,
+            has_changing_credentials: Arc::new(|_| false),
             tls: Vec::new(),
         }
     }
@@ -106,6 +109,15 @@ impl Driver {
         self.has_login = true;
         self.parameters.push("password_file");
         self.with_aliases(LOGIN_ALIASES)
+    }
+
+    /// Declares for which URLs the credentials can change while the program runs, because they come from a provider, or
+    /// from a file that the URL does not name. A spawned candidate on a lazy client then retries after
+    /// [`Unauthorized`](crate::ErrorKind::Unauthorized). `can_change` is not called for a URL with a password.
+    #[must_use]
+    pub fn with_changing_credentials(mut self, can_change: impl Fn(&StoreUrl) -> bool + Send + Sync + 'static) -> Self {
+        self.has_changing_credentials = Arc::new(can_change);
+        self
     }
 
     /// Accepts other names for parameters. Each pair is the other name and the driver's own. An own name that is

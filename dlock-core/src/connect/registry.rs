@@ -95,7 +95,7 @@ impl Registry {
         self.drivers.iter().filter_map(Driver::table).collect()
     }
 
-    fn driver_of(&self, scheme: &str) -> Option<&Driver> {
+    pub(super) fn driver_of(&self, scheme: &str) -> Option<&Driver> {
         let find = |scheme: &str| self.drivers.iter().find(|driver| driver.schemes.contains(&scheme));
         let accepts = |driver: &&Driver| driver.schemes.contains(&driver.canonical(scheme).as_str());
         find(scheme).or_else(|| self.drivers.iter().find(accepts))
@@ -159,8 +159,9 @@ impl Registry {
         } else {
             self.connect_stores(&settings.url).await?
         };
-        let locks =
-            settings.builder(backend).build_on(runtime, lazy).map_err(|error| url.without_doubtful_parts(error))?;
+        let mut builder = settings.builder(backend);
+        builder.settings.awaits_credentials = lazy.is_some() && super::credentials::can_change(self, &url);
+        let locks = builder.build_on(runtime, lazy).map_err(|error| url.without_doubtful_parts(error))?;
         locks.0.store.location.get_or_init(|| url.location());
         Ok(locks)
     }

@@ -19,7 +19,6 @@ pub struct StoreTable {
     pub(crate) ports: &'static [(&'static str, u16)],
     pub(crate) properties: &'static [Property],
     pub(crate) advice: fn(&str) -> Option<&'static str>,
-    pub(crate) has_credential_provider: fn() -> bool,
 }
 
 /// What the path of a URL names.
@@ -70,7 +69,6 @@ impl StoreTable {
             ports: &[],
             properties: &[],
             advice,
-            has_credential_provider: || false,
         }
     }
 
@@ -103,12 +101,6 @@ impl StoreTable {
     /// write instead.
     pub const fn advice(self, advice: fn(&str) -> Option<&'static str>) -> Self {
         Self { advice, ..self }
-    }
-
-    /// Declares whether a URL without a secret gets credentials that can change, as from a cloud's credential provider.
-    /// A spawned candidate on a lazy client then retries after [`Unauthorized`](crate::ErrorKind::Unauthorized).
-    pub const fn credential_provider(self, has_credential_provider: fn() -> bool) -> Self {
-        Self { has_credential_provider, ..self }
     }
 
     /// The store's own name for a scheme.
