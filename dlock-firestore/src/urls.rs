@@ -9,7 +9,7 @@ pub(crate) static TABLE: StoreTable = StoreTable::new("firestore", &["firestore"
         Parameter::setting("database", "The database of the project.").default("`(default)`").selects_locks(),
         Parameter::file("credentials", "A file with credentials, such as the key of a service account.")
             .default("as Google's tools find them"),
-        Parameter::setting("slow_writes", "`false` lifts the limits for one write per second.")
+        Parameter::setting("slow_writes", "`false` removes the limits for one write per second.")
             .default("`true`, except on an emulator"),
         Parameter::setting("endpoint", "The URL of another server, such as an emulator.")
             .default("the service, or `FIRESTORE_EMULATOR_HOST`")
