@@ -52,6 +52,20 @@ impl Target {
     }
 }
 
+/// Whether PostgreSQL's password or client certificate comes from a file that the URL does not name.
+pub(crate) fn has_login_file(url: &StoreUrl, variables: Variables<'_>) -> bool {
+    if !is_postgres(url) || variables("PGPASSWORD").is_some() || url.param("passfile").is_some() {
+        return false;
+    }
+    if variables("PGPASSFILE").is_some() || variables("PGSSLCERT").is_some() {
+        return true;
+    }
+    // `~/.pgpass` may only have the passwords of other databases.
+    let (Ok((host, port)), Ok(database)) = (address(url, variables), database(url)) else { return false };
+    let database = database.map(str::to_owned).or_else(|| variables("PGDATABASE")).unwrap_or_default();
+    matches!(pgpass::password(url, (&host, port), &database, variables, &mut Vec::new()), Ok(Some(_)))
+}
+
 /// Where the pool of an application leads.
 #[derive(Debug)]
 pub struct Endpoint {
@@ -217,5 +231,20 @@ pub(crate) mod tests {
         let target = read(r"postgres://h/d?options=-c a%3D1 -cb=x\ y --c=3 endpoint%3Dep-1&currentSchema=x,y", &[]);
         let settings: Vec<_> = target.unwrap().settings.iter().map(|(name, value)| format!("{name}={value}")).collect();
         assert_eq!(settings, ["a=1", "b=x y", "c=3", "search_path=x,y"]);
+    }
+
+    #[test]
+    fn only_a_file_with_the_login_of_this_postgres_counts() {
+        let home = tempfile::tempdir().unwrap();
+        let has_file = |url: &str, names: &[&str]| {
+            let variables = |name: &str| names.contains(&name).then(|| home.path().display().to_string());
+            has_login_file(&url.parse().unwrap(), &variables)
+        };
+        assert!(has_file("postgres://h/d", &["PGPASSFILE"]) && has_file("postgres://h/d", &["PGSSLCERT"]));
+        assert!(!has_file("postgres://h/d", &["PGPASSFILE", "PGPASSWORD"]));
+        assert!(!has_file("mysql://h/d", &["PGPASSFILE"]));
+        assert!(!has_file("postgres://h/d", &["HOME"]));
+        std::fs::write(home.path().join(".pgpass"), "h:*:d:*:stale").unwrap();
+        assert!(has_file("postgres://h/d", &["HOME"]) && !has_file("postgres://other/d", &["HOME"]));
     }
 }
