@@ -68,6 +68,8 @@ use std::time::Duration;
 /// [`RecordStore`](crate::record::RecordStore) instead. Otherwise, start from `examples/short-backend` in the
 /// repository, which `dlocks::manual::add_a_store` explains.
 ///
+/// Put `#[async_trait]`, from the crate `async-trait`, on your implementations of this trait and of [`Lease`].
+///
 /// The conformance suite tests the methods of this trait, except `diagnose` and `liveness_fd`. It can't detect every
 /// mistake, so also go through the [checklist](crate::backend#checklist). Choose each error from the
 /// [table of error kinds](crate::backend#error-kinds).

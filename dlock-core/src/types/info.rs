@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct LockInfo {
-    /// The lock's key without the client's prefix.
+    /// The lock's key without the client's prefix. A backend returns the whole key, and the client removes the prefix.
     #[serde(serialize_with = "key_as_text")]
     pub key: LockKey,
     /// The holders, oldest first. Empty if the lock is free.
