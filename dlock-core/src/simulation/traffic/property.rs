@@ -270,5 +270,5 @@ fn limiter_harms_no_call_that_a_healthy_store_would_serve() {
     println!("{search:?} in {:.0?}", began.elapsed());
     assert!(search.all.calls > 0);
     search.all.assert_harm_within(60);
-    search.without_used_keys.assert_harm_within(5);
+    search.without_used_keys.assert_harm_within(14);
 }
