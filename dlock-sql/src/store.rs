@@ -68,8 +68,8 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// notifications. To combine the pool with a URL or a `Config`, use [`driver_with`](crate::driver_with).
     ///
     /// Prefer [`connect`](Self::connect), because locks can't be renewed while your program uses all connections of
-    /// the pool, or blocks its runtime, even if the client has its `own_thread`. The store skips connections that are in
-    /// a transaction, and keeps the table that it finds now: see
+    /// the pool, or blocks its runtime, even if the client has its `own_thread`. The store skips connections that are
+    /// in a transaction, and keeps the table that it finds now: see
     /// [the limits of a shared pool](crate#sharing-your-pool). [`close`](RecordStore::close) leaves the pool open.
     ///
     /// ```no_run
