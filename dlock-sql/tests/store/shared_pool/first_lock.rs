@@ -61,6 +61,9 @@ async fn first_lock_creates_no_second_table_in_postgres() {
 
 #[tokio::test]
 async fn first_lock_creates_no_second_table_in_mariadb() {
+    // Other tests cause the same warning, so only this thread's count.
+    let new_warnings = || warnings::take().matches("may be in the wrong database").count();
+    new_warnings();
     let server = Server::mariadb();
     Box::pin(switched_session_gets_no_second_table::<MySql>(&server)).await;
     Box::pin(table_in_another_schema_can_be_used_on_purpose::<MySql>(&server)).await;
@@ -73,8 +76,8 @@ async fn first_lock_creates_no_second_table_in_mariadb() {
     assert_eq!([tables_in(&server, "locks"), tables_in(&server, "tenant")], ["2", "0"]);
 
     // A URL without a database leaves the choice to the session.
-    assert_eq!(warnings::count("may be in the wrong database"), 0);
+    assert_eq!(new_warnings(), 0);
     client(&pool, "").await.unwrap();
     assert_eq!(tables_in(&server, "tenant"), "2");
-    assert_eq!(warnings::count("may be in the wrong database"), 1);
+    assert_eq!(new_warnings(), 1);
 }

@@ -79,12 +79,15 @@ async fn interrupted_request_is_temporary_and_costs_no_connection_in_mariadb() {
     let server = Server::mariadb();
     connect(&format!("{}?create=true", server.url())).await.unwrap();
     let migration = pool_of::<MySql>(&server.url(), 1);
-    for limit in [Some("max_statement_time = 0.5"), None] {
+    let is_mariadb = server.sql("SELECT VERSION()").contains("MariaDB");
+    for limit in [Some(if is_mariadb { "max_statement_time = 0.5" } else { "max_execution_time = 500" }), None] {
         let pool = pool_of::<MySql>(&server.url(), 1);
         let locks = client(&pool, "op_timeout=30s").await.unwrap();
         let whose = "SELECT CAST(CONNECTION_ID() AS SIGNED)";
         let session = number(&pool, whose).await;
-        on_all(&pool, &format!("SET SESSION {}", limit.unwrap_or("max_statement_time = 0"))).await;
+        if let Some(limit) = limit {
+            on_all(&pool, &format!("SET SESSION {limit}")).await;
+        }
         on_all(&migration, "LOCK TABLES dlock_locks WRITE").await;
         let cancel = async {
             if limit.is_none() {
@@ -99,6 +102,7 @@ async fn interrupted_request_is_temporary_and_costs_no_connection_in_mariadb() {
         let error = result.unwrap_err();
         assert!(error.is_retryable(), "{limit:?}: {}", error.chain());
         assert_eq!(number(&pool, whose).await, session, "{limit:?}");
-        assert_eq!(number(&pool, "SELECT CAST(@@in_transaction AS SIGNED)").await, 0, "{limit:?}");
+        // This statement fails inside a transaction. MySQL has no `@@in_transaction`.
+        on_all(&pool, "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ").await;
     }
 }
