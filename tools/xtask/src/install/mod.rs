@@ -221,7 +221,9 @@ pub(crate) fn installed(tool: &str, version: &str, option: &str) -> TaskResult<P
     let tools = root().join("target/tools");
     let program = tools.join("bin").join(tool);
     if !program.exists() {
-        run(cargo(&["install", "--locked", option, tool, "--version", version, "--root"]).arg(tools))?;
+        let mut install = cargo(&["install", "--locked", option, tool, "--version", version, "--root"]);
+        // Link-time optimization would take longer than the tool ever runs.
+        run(install.arg(tools).env("CARGO_PROFILE_RELEASE_LTO", "off"))?;
     }
     Ok(program)
 }
