@@ -9,6 +9,8 @@ use std::process::Command;
 
 /// The name of the file in each archive, package, image and wheel.
 pub(crate) const FILE: &str = "LICENSE-THIRD-PARTY";
+/// Where Debian keeps the licence of the C library that a static binary contains.
+const MUSL: &str = "/usr/share/doc/musl/copyright";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Notices {
@@ -34,7 +36,16 @@ pub(crate) fn collect(folder: &Path, features: &str, target: &str) -> TaskResult
     about.args(["generate", "--frozen", "--fail", "--format=json", "--no-default-features"]);
     about.args(["--features", features, "--target", target]).arg("--config").arg(root().join("about.toml"));
     let report = output(about.arg("--manifest-path").arg(root().join(folder).join("Cargo.toml")))?;
-    text_of(&serde_json::from_str(&report).map_err(|error| format!("the report of cargo-about: {error}"))?)
+    let mut file = text_of(&serde_json::from_str(&report).map_err(|why| format!("the report of cargo-about: {why}"))?)?;
+    if target.ends_with("-musl") {
+        let licence = std::fs::read_to_string(MUSL).map_err(|why| format!("{MUSL}: {why}; install musl-tools"))?;
+        file += &section("The licences of the C library", "musl", &licence);
+    }
+    Ok(file)
+}
+
+fn section(heading: &str, names: &str, body: &str) -> String {
+    format!("\n{}\n{heading}, for:\n  {names}\n\n{}\n", "=".repeat(80), body.trim_end())
 }
 
 fn items(value: &Value) -> impl Iterator<Item = &Value> {
@@ -68,8 +79,7 @@ fn text_of(report: &Value) -> TaskResult<String> {
     let mut file =
         "This program contains the following crates, under the licences and with the notices below.\n".to_owned();
     for ((heading, body), names) in sections {
-        let names = Vec::from_iter(names).join("\n  ");
-        file += &format!("\n{}\n{heading}, for:\n  {names}\n\n{}\n", "=".repeat(80), body.trim_end());
+        file += &section(&heading, &Vec::from_iter(names).join("\n  "), &body);
     }
     Ok(file)
 }

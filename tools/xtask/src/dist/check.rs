@@ -17,8 +17,8 @@ chroot "$0" /usr/bin/dlock --url local:/locks.db run job -- /bin/sh -c 'echo "ra
 chroot "$0" /usr/bin/dlock --url local:/locks.db run job -- /script-without-first-line
 "#;
 
-/// Each build has tokio, whatever its stores are.
-const IN_NOTICES: [&str; 2] = ["\n  tokio 1.", "Permission is hereby granted"];
+/// Each build has tokio and musl, whatever its stores are.
+const IN_NOTICES: [&str; 3] = ["\n  tokio 1.", "\n  musl\n", "Permission is hereby granted"];
 
 /// Checks the archive whose top folder is `name`.
 pub(super) fn check_archive(archive: &Path, name: &str) -> TaskResult {
