@@ -64,17 +64,23 @@ fn title(package: &Value) -> Option<String> {
 /// Prints each distinct text once, below the crates to which it applies.
 fn text_of(report: &Value) -> TaskResult<String> {
     let mut sections: BTreeMap<(String, String), BTreeSet<String>> = BTreeMap::new();
+    let mut add = |heading: &str, body: &str, package: &Value| {
+        if let Some(name) = title(package) {
+            sections.entry((heading.to_owned(), body.to_owned())).or_default().insert(name);
+        }
+    };
     for licence in items(&report["licenses"]) {
-        for name in items(&licence["used_by"]).filter_map(|user| title(&user["crate"])) {
-            let section = (text(&licence["name"]).to_owned(), text(&licence["text"]).to_owned());
-            sections.entry(section).or_default().insert(name);
+        for package in items(&licence["used_by"]).map(|user| &user["crate"]) {
+            add(text(&licence["name"]), text(&licence["text"]), package);
+            // If cargo-about recognizes none of a crate's files, it takes a template that names no copyright holder.
+            if licence["source_path"].is_null() {
+                files_of(package, "LICEN")?.iter().for_each(|own| add("The crate's own licence file", own, package));
+            }
         }
     }
+    // The Apache License demands that a crate's `NOTICE` file is passed on, but cargo-about collects only licences.
     for package in items(&report["crates"]).map(|one| &one["package"]) {
-        let Some(name) = title(package) else { continue };
-        for notice in notice_files(Path::new(text(&package["manifest_path"])))? {
-            sections.entry(("NOTICE".to_owned(), notice)).or_default().insert(name.clone());
-        }
+        files_of(package, "NOTICE")?.iter().for_each(|notice| add("NOTICE", notice, package));
     }
     let mut file =
         "This program contains the following crates, under the licences and with the notices below.\n".to_owned();
@@ -84,13 +90,15 @@ fn text_of(report: &Value) -> TaskResult<String> {
     Ok(file)
 }
 
-/// The Apache License demands that a crate's `NOTICE` file is passed on, but cargo-about collects only licences.
-fn notice_files(manifest: &Path) -> TaskResult<Vec<String>> {
+/// Reads the files in a crate's top folder whose names begin with `prefix`, in any case.
+fn files_of(package: &Value, prefix: &str) -> TaskResult<Vec<String>> {
+    let manifest = Path::new(text(&package["manifest_path"]));
     let folder = manifest.parent().unwrap_or(manifest);
     let mut texts = Vec::new();
     for entry in std::fs::read_dir(folder).map_err(at(folder))? {
         let path = entry.map_err(at(folder))?.path();
-        if path.is_file() && path.file_stem().is_some_and(|stem| stem.eq_ignore_ascii_case("NOTICE")) {
+        let name = path.file_name().unwrap_or_default().to_string_lossy().to_uppercase();
+        if path.is_file() && name.starts_with(prefix) {
             texts.push(std::fs::read_to_string(&path).map_err(at(&path))?);
         }
     }
@@ -120,5 +128,19 @@ mod tests {
         assert!(file.contains("A licence, for:\n  other 1.2.3\n\nIts terms.\n"), "{file}");
         assert!(file.contains("NOTICE, for:\n  other 1.2.3\n\nMade by somebody.\n"), "{file}");
         assert!(!file.contains("dlocks") && !file.contains("Our terms"), "{file}");
+    }
+
+    #[test]
+    fn crate_whose_licence_file_is_not_recognized_keeps_its_copyright_notice() {
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::write(folder.path().join("License_MIT"), "Copyright somebody.\n").unwrap();
+        let manifest = folder.path().join("Cargo.toml");
+        let foreign = json!({ "name": "other", "version": "1.2.3", "source": "registry", "manifest_path": manifest });
+        for (source, is_added) in [(json!(null), true), (json!("License_MIT"), false)] {
+            let used_by = json!([{ "crate": foreign }]);
+            let licence = json!({ "name": "MIT", "text": "Its terms.", "source_path": source, "used_by": used_by });
+            let file = text_of(&json!({ "licenses": [licence] })).unwrap();
+            assert_eq!(file.contains("for:\n  other 1.2.3\n\nCopyright somebody.\n"), is_added, "{file}");
+        }
     }
 }
