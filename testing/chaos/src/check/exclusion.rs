@@ -126,9 +126,12 @@ impl LeaseLossWindows {
 
     /// Whether two clients may have held the lock at once because the store lost a lease.
     fn explain_overlap(&self, earlier: &ValidInterval<'_>, later: &ValidInterval<'_>) -> bool {
+        // A set of locks records its leases only when it has all of them. The tokens show which lease is the older one.
+        let token = |interval: &ValidInterval<'_>| interval.acquisition.hold.as_ref().map(|hold| hold.token);
+        let older = if token(later) < token(earlier) { later } else { earlier };
         self.windows.iter().any(|(from, to)| {
             *from <= later.from
-                && *to >= earlier.acquisition.started
+                && *to >= older.acquisition.started
                 && (self.loses_leases == LosesLeases::WhenKilled || later.from <= *to)
         })
     }

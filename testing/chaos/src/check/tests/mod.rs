@@ -203,6 +203,23 @@ fn holders_may_overlap_if_a_killed_server_lost_a_lease_but_tokens_stay_unique() 
 }
 
 #[test]
+fn a_lease_that_is_recorded_after_a_kill_may_be_lost_only_if_it_has_the_older_token() {
+    for (token, overlaps) in [(5, 0), (7, 1)] {
+        let mut script = Script::new();
+        script.0.info.loses_leases = LosesLeases::WhenKilled;
+        let mut one = script.start(300, 0, Exclusive);
+        let fault = Fault::KillServer { member: 0, ms: 10 };
+        script.fault(400, NemesisEvent::Started { fault, restarts: None });
+        script.fault(450, NemesisEvent::Ended { fault });
+        let two = script.acquire(500, 1, Exclusive, 6, 1_500);
+        script.finish(&mut one, 510, token, 1_300);
+        script.release(520, one);
+        script.release(530, two);
+        script.expect_violations(&vec!["two holders at the same time"; overlaps]);
+    }
+}
+
+#[test]
 fn holders_may_overlap_shortly_after_a_server_was_resumed() {
     let mut script = Script::new();
     script.0.info.loses_leases = LosesLeases::WhenResumed;
