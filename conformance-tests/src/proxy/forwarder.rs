@@ -138,7 +138,8 @@ impl Forwarder {
         };
         if reset && !link.state().closes_normally {
             // Without a reset, the client would see the connection close normally.
-            let _ = client.set_zero_linger();
+            #[allow(deprecated, reason = "`set_zero_linger` needs a newer tokio, and a zero linger never blocks")]
+            let _ = client.set_linger(Some(std::time::Duration::ZERO));
         }
     }
 
