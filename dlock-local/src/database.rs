@@ -4,7 +4,7 @@ use crate::error::JobResult;
 use crate::log::{Log, Occasion};
 use crate::{looking, schema};
 use dlock_core::backend::{Process, locked};
-use dlock_core::{Error, ErrorKind, Result};
+use dlock_core::{Clock, Error, ErrorKind, Result};
 use rusqlite::Connection;
 use rusqlite::config::DbConfig;
 use std::os::unix::fs::MetadataExt;
@@ -96,7 +96,7 @@ impl Database {
     /// Tries to empty the log if it is too long. Returns `false` if there was nothing to do.
     pub(crate) fn shorten_log(&self, occasion: Occasion) -> bool {
         let mut log = locked(&self.log);
-        if !log.is_too_long(occasion) {
+        if !log.should_be_emptied(occasion, Clock::system().now()) {
             return false;
         }
         let empty = |connection: &mut Connection| {

@@ -15,6 +15,8 @@ const USUAL_LENGTH: u64 = 4 << 20;
 const LONG: u64 = 2 * USUAL_LENGTH;
 /// No load makes the log this long unless a process blocks the checkpoints.
 const SUSPICIOUS: u64 = 16 * USUAL_LENGTH;
+/// A writer reads the log's length at most this often, because doing so after each write costs throughput.
+const CHECK_INTERVAL: Duration = Duration::from_millis(1);
 /// How long a checkpoint waits for other processes. Writers can't write while it waits for a reader.
 const WAIT: Duration = Duration::from_millis(50);
 /// After a failed attempt, a process pauses this many times as long as the attempt took. So it spends at most a tenth
@@ -33,21 +35,29 @@ pub(crate) enum Occasion {
 #[derive(Debug)]
 pub(crate) struct Log {
     path: PathBuf,
+    check_at: Moment,
     retry_at: Moment,
     has_warned: bool,
 }
 
 impl Log {
     pub(crate) fn of(lock_file: &Path) -> Self {
-        Self { path: schema::log_of(lock_file), retry_at: Moment::MIN, has_warned: false }
+        Self { path: schema::log_of(lock_file), check_at: Moment::MIN, retry_at: Moment::MIN, has_warned: false }
     }
 
     fn length(&self) -> u64 {
         self.path.metadata().map_or(0, |log| log.len())
     }
 
-    pub(crate) fn is_too_long(&self, occasion: Occasion) -> bool {
-        self.length() > if occasion == Occasion::Write { LONG } else { USUAL_LENGTH }
+    pub(crate) fn should_be_emptied(&mut self, occasion: Occasion, now: Moment) -> bool {
+        match occasion {
+            Occasion::Rest => self.length() > USUAL_LENGTH,
+            Occasion::Write if now < self.check_at => false,
+            Occasion::Write => {
+                self.check_at = now + CHECK_INTERVAL;
+                self.length() > LONG
+            }
+        }
     }
 
     /// Tries to empty the log. A failure harms no call, because the log only stays as it is.
@@ -107,6 +117,18 @@ mod tests {
         connection.busy_handler(Some(note_waits)).unwrap();
         Log::of(path).empty(&connection, occasion);
         HAS_WAITED.take()
+    }
+
+    #[test]
+    fn long_log_is_noticed_after_one_interval_or_at_rest() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut log = Log::of(&folder.path().join("locks.db"));
+        let start = Clock::system().now();
+        assert!(!log.should_be_emptied(Occasion::Write, start));
+        std::fs::File::create(&log.path).unwrap().set_len(LONG + 1).unwrap();
+        assert!(!log.should_be_emptied(Occasion::Write, start + CHECK_INTERVAL / 2));
+        assert!(log.should_be_emptied(Occasion::Rest, start + CHECK_INTERVAL / 2));
+        assert!(log.should_be_emptied(Occasion::Write, start + CHECK_INTERVAL));
     }
 
     #[test]
