@@ -77,6 +77,7 @@ struct State {
     unanswered: Range<usize>,
     breaks_next_write: bool,
     hides_record_in_conflicts: bool,
+    shuffles_requests: bool,
 }
 
 #[derive(Debug)]
@@ -152,8 +153,18 @@ impl FakeStore {
         self.state.lock().unwrap().hides_record_in_conflicts = hides;
     }
 
+    /// Serves the requests of one instant in a random order. In a fixed order, busy clients can fall into an exact
+    /// cycle, in which the same client loses every race.
+    pub(crate) fn shuffle_requests(&self) {
+        self.state.lock().unwrap().shuffles_requests = true;
+    }
+
     /// Brings a request to the store.
     async fn travel(&self, time: Duration) {
+        let shuffles = self.state.lock().unwrap().shuffles_requests;
+        for _ in 0..if shuffles { rand::random_range(0..8) } else { 0 } {
+            tokio::task::yield_now().await;
+        }
         self.clock().sleep(time).await;
         if !self.profile.service_time.is_zero() {
             let _turn = self.server.lock().await;

@@ -63,6 +63,7 @@ async fn four_busy_clients_serve_every_call_with_few_writes() {
     for (per_second, hides_record) in [(30, false), (30, true), (150, true)] {
         let store = remote(ROUND_TRIP / 3);
         store.hide_record_in_conflicts(hides_record);
+        store.shuffle_requests();
         let clients = [(); 4].map(|()| store.new_client());
         let call = |number: u32| {
             let locks = clients[number as usize % 4].clone();
