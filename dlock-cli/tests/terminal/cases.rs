@@ -47,7 +47,7 @@ impl Case {
 }
 
 /// Files in each script's folder.
-pub(crate) const HELPERS: [(&str, &str); 3] = [
+pub(crate) const HELPERS: [(&str, &str); 4] = [
     // `bash count SIGNAL` waits for the signal, stops slowly, and prints how often the signal has arrived.
     (
         "count",
@@ -56,6 +56,8 @@ pub(crate) const HELPERS: [(&str, &str); 3] = [
     ),
     // `sh await FILE` waits until the file has content.
     ("await", r#"until [ -s "$1" ]; do sleep 0.02; done"#),
+    // `sh asleep PID` waits until the process sleeps.
+    ("asleep", "until grep -q ') S ' /proc/$1/stat; do sleep 0.02; done"),
     // `sh idle` waits for a signal.
     ("idle", "echo ready; echo $$ >ready; exec sleep 60"),
 ];
@@ -103,7 +105,10 @@ pub(crate) const CASES: &[Case] = &[
     case("an endless background job", "[ $KEY = k ] && TOOL+=' --linger 0.2'; $TOOL $KEY -c 'sleep 60 & echo $! >p'; kill $(<p) 2>&-; echo $?", "0|exit 0")
         .differs("1|exit 0", "Then they get SIGTERM").says("--linger"),
     // Signals from other programs.
-    case("timeout in front", "timeout 60 $LOCK bash count TERM & sh await ready; kill -ALRM $!; wait; $FREE", "ready|got 1 TERM|exit 0").racing(),
+    // If a signal reaches `timeout` before its `fork` has returned, it exits and leaves the command running.
+    case("timeout in front",
+        "timeout 60 $LOCK bash count TERM & sh await ready; sh asleep $!; kill -ALRM $!; wait; $FREE",
+        "ready|got 1 TERM|exit 0").racing(),
     case("a signal to the group", "exec 2>/dev/null; set -m; $LOCK sh -c 'bash count TERM; :' & sh await ready; kill %1; wait; $FREE", "ready|got 1 TERM|exit 0")
         .racing(),
     case("SIGKILL to the group", "exec 2>/dev/null; set -m; $LOCK sh idle & sh await ready; kill -9 %1; wait; $FREE; echo free", "ready|free|exit 0").racing(),
