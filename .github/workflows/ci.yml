@@ -52,6 +52,8 @@ jobs:
             arguments: xtask compat 8a0b2076
           - name: release f01e9ad0
             arguments: xtask compat f01e9ad0
+          - name: release 69101db6
+            arguments: xtask compat 69101db6
           - name: minimum Rust versions
             arguments: xtask minimum-rust
           - name: oldest dependencies
