@@ -31,7 +31,8 @@ impl Lock {
     /// exclusive holder.
     ///
     /// All stores except Redis, etcd, ZooKeeper and Consul keep at most 512 holders of one lock. One more gets
-    /// [`Unsupported`](crate::ErrorKind::Unsupported).
+    /// [`Unsupported`](crate::ErrorKind::Unsupported). In those stores, a busy key can also starve a distant client:
+    /// see "Busy keys" in the guide on limiting concurrency.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

@@ -1,5 +1,6 @@
 //! [`OutageLog`]: keeps an outage to a few lines: its beginning, a summary per minute, and the recovery.
 
+use crate::time::once_a_minute::OnceAMinute;
 use crate::{Error, ErrorKind, Moment, locked};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,6 +18,8 @@ pub(crate) struct OutageLog {
     /// Whether no request has succeeded since the last failure.
     is_failing: AtomicBool,
     newest: Mutex<Option<Outage>>,
+    /// Lost races are no outage, because the store answers.
+    lost_races: OnceAMinute,
 }
 
 #[derive(Debug)]
@@ -34,6 +37,9 @@ impl OutageLog {
     /// Counts a failure of an `activity`, such as "renewal". Returns whether it is the outage's first of its kind,
     /// which the caller logs.
     pub(crate) fn count_failure(&self, activity: &'static str, error: &Error, now: Moment) -> bool {
+        if error.is_crowded() {
+            return self.lost_races.pass(now);
+        }
         let mut newest = locked(&self.newest);
         if !self.is_failing.swap(true, Ordering::Relaxed) {
             newest.take_if(|outage| now.since(outage.last_failure) > SAME_OUTAGE);

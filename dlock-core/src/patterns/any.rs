@@ -117,7 +117,7 @@ impl AnyLock {
                 left.await;
             }
             Err(match error.lock_info().cloned() {
-                Some(info) if error.kind() == ErrorKind::TimedOut => {
+                Some(info) if error.kind() == ErrorKind::TimedOut && !error.is_crowded() => {
                     this.timed_out().with_lock_info(info).with_source(error)
                 }
                 _ => error,

@@ -23,9 +23,11 @@ pub enum ErrorKind {
     Unsupported,
     /// The store rejected the credentials, or the user lacks a permission.
     Unauthorized,
-    /// The store did not reply, or can't serve requests at the moment.
+    /// The store did not reply, or can't serve requests at the moment. Or other clients kept changing the lock, so that
+    /// no write of this call succeeded.
     Unavailable,
-    /// The call did not get the lock within `wait_at_most`. [`Error::lock_info`] shows the holders.
+    /// The call did not get the lock within `wait_at_most`, because others held it or kept changing it.
+    /// [`Error::lock_info`] shows the holders, if the store has reported them.
     TimedOut,
     /// The lock is no longer held. [`Error::lost_cause`] shows why.
     LeaseLost,
@@ -85,6 +87,18 @@ struct Inner {
     is_of_tls_mismatch: bool,
     /// Whether the request may have been sent, although it has no effect.
     is_of_read: bool,
+    blame: Blame,
+}
+
+/// What a message says about a call that has run out of time.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Blame {
+    /// The cause is known, or the call has not run out of time.
+    Certain,
+    /// The message names the usual cause, but the call may have lost every race instead.
+    Assumed,
+    /// The writes of other clients have won every race (rule E12).
+    OtherWriters,
 }
 
 impl Error {
@@ -110,6 +124,7 @@ impl Error {
             has_lasted: false,
             is_of_tls_mismatch: false,
             is_of_read: false,
+            blame: Blame::Certain,
         }))
     }
 
@@ -128,7 +143,39 @@ impl Error {
 
     /// The error for a request that got no reply. `effect` says whether the store may have carried it out.
     pub(crate) fn no_answer(effect: Effect) -> Self {
-        Self::new(ErrorKind::Unavailable, "the store did not answer in time").of_read().with_effect(effect)
+        Self::new(ErrorKind::Unavailable, "the store did not answer in time").assumed().of_read().with_effect(effect)
+    }
+
+    /// The error of a call whose writes have all lost against those of other clients. `kind` is `TimedOut` for a wait.
+    pub(crate) fn crowded(kind: ErrorKind) -> Self {
+        Self::new(kind, "").assumed().or_crowded(true)
+    }
+
+    /// Records that the call has run out of time, and that the message only names the usual cause.
+    pub(crate) fn assumed(mut self) -> Self {
+        self.0.blame = Blame::Assumed;
+        self
+    }
+
+    /// Replaces an [assumed](Self::assumed) cause if the lock `is_crowded`. The kind and the effect stay, so that each
+    /// caller reacts as it would otherwise.
+    pub(crate) fn or_crowded(mut self, is_crowded: bool) -> Self {
+        if is_crowded && self.0.blame == Blame::Assumed {
+            let until = match self.kind() {
+                ErrorKind::TimedOut => " until the wait timeout expired",
+                _ => ", so every write of this client lost the race",
+            };
+            let remedy = "run nearer to the store, or spread the calls over several keys";
+            self.0.message = format!("other clients kept changing the lock{until}; {remedy}").into();
+            self.0.blame = Blame::OtherWriters;
+            self.0.source = None;
+        }
+        self
+    }
+
+    /// Whether the message blames the writes of other clients.
+    pub(crate) fn is_crowded(&self) -> bool {
+        self.0.blame == Blame::OtherWriters
     }
 
     /// A read never changes anything, even if the store reports an unknown outcome.
@@ -356,6 +403,11 @@ impl Error {
     pub fn lost_cause(&self) -> Option<LostCause> {
         self.0.lost
     }
+}
+
+/// Whether a call has failed because the writes of other clients have won every race.
+pub fn is_crowded(error: &Error) -> bool {
+    error.is_crowded()
 }
 
 /// Whether `text` contains `word` as a whole word. For example, "the database" does not contain the word "data".

@@ -7,8 +7,10 @@
 //! | `property` | draws workloads, and runs each with the limiter and with a large fixed window |
 //! | `programs` | single programs, each of which a rule of the limiter could harm |
 //! | `distance` | calls of several round trips on a distant store |
+//! | `busy_keys` | one record that many clients change, and the errors of those that lose |
 //! | `fixed_window` | the parameter `in_flight` |
 
+mod busy_keys;
 mod callers;
 mod distance;
 mod fixed_window;
