@@ -4,6 +4,7 @@ use crate::cli::{StoreArgs, WaitArgs};
 use crate::environment::Holding;
 use crate::exit::{Failure, UNAVAILABLE};
 use crate::{environment, messages, store, text};
+use dlocks::__private::is_crowded;
 use dlocks::{AllGuard, Error, ErrorKind, HolderId, HolderInfo, Lock, LockGuard, LockInfo, Locks, Mode};
 use futures_util::future::try_join_all;
 use std::time::{Duration, SystemTime};
@@ -100,8 +101,11 @@ impl<'a> Wanted<'a> {
             return Err(Failure { is_in_doubt: true, ..Failure::new(UNAVAILABLE, message) });
         };
         let seen = seen?;
+        if is_crowded(error) {
+            // The writes of other clients were in the way, and not their holds.
+            return Ok(format!("could not get {}{within}: {}", self.name(), error.message()));
+        }
         if error.lock_info().is_none() && seen.iter().all(may_have_room) {
-            // The writes of other clients may have been in the way, and not their holds.
             let held = self.holders(&seen).map_or_else(String::new, |holders| format!("; {holders}"));
             return Ok(format!("could not get {}{within}: {}{held}", self.name(), error.message()));
         }
@@ -146,6 +150,9 @@ impl<'a> Wanted<'a> {
                 && holder.since.is_none_or(|since| since + QUIET_WAIT / 10 >= began)
         };
         seen.iter_mut().for_each(|info| info.holders.retain(|holder| !is_this(holder)));
+        // If nobody is queued for a lock with room, this command has not joined the queue. The holders are not why.
+        let is_open = |info: &&mut LockInfo| may_have_room(info) && info.waiters.as_ref().is_none_or(Vec::is_empty);
+        seen.iter_mut().filter(is_open).for_each(|info| info.holders.clear());
         seen.retain(|info| info.is_held() || self.parts.len() > 1);
         if !self.is_quiet {
             let held = self.holders(&seen).map_or_else(String::new, |holders| format!(", {holders}"));

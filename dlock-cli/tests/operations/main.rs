@@ -2,6 +2,8 @@
 #![cfg(all(unix, feature = "local", feature = "redis"))]
 #![allow(clippy::unwrap_used)]
 
+#[cfg(feature = "sql")]
+mod busy_keys;
 #[path = "../common/mod.rs"]
 mod common;
 mod cron;
