@@ -54,7 +54,7 @@ class Acquirable(Context[H], Generic[H, G]):
         """Waits for the lock, and returns the guard that releases it. Prefer a `with` block.
 
         Raises:
-            TimedOut: Others held the lock for longer than `wait_at_most`.
+            TimedOut: Others held the lock, or kept changing it, for longer than `wait_at_most`.
             Unavailable: The store did not respond.
             Deadlock: The wait has no timeout, and an open block of this thread or task holds the lock.
         """
