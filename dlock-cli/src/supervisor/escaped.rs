@@ -27,8 +27,10 @@ impl Escaped {
         }
         let end = Instant::now() + SETTLING_TIME;
         loop {
+            // Read the clock first. If this process is delayed, an earlier list may name processes that have settled.
+            let is_over = Instant::now() >= end;
             let names = listed(&self.workers())?;
-            if Instant::now() >= end {
+            if is_over {
                 return Some(format!(
                     "warning: su or a similar wrapper left these processes running without the lock: {names}; if \
                      they are work, `wait` for them or use `/usr/sbin/runuser -u USER -- sh -c 'COMMAND'`; if they \
