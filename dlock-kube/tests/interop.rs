@@ -33,9 +33,8 @@ async fn lease_of_another_program_is_respected() {
     assert!(holder.ends_with(guard.holder().as_str()), "{holder}");
 
     take(&server, Duration::ZERO);
-    let lost = tokio::time::timeout(guard.ttl(), guard.lost())
-        .await
-        .expect("[delay] the holder notices the loss within one TTL");
+    let lost =
+        tokio::time::timeout(guard.ttl(), guard.lost()).await.expect("the holder notices the loss within one TTL");
     assert_eq!(lost, LostCause::Revoked);
     let info = other.inspect("k").await.unwrap();
     assert_eq!(info.holders[0].id.as_str(), "elector");

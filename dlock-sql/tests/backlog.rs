@@ -96,21 +96,28 @@ async fn requests_that_gather_share_a_statement() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_bad_key_fails_alone() {
-    for server in Server::both() {
-        let locks = connect(&format!("{}?create=true&op_timeout=3s", server.url())).await.unwrap();
+    let servers = Server::both();
+    let mut clients = Vec::new();
+    let mut locked_rows = Vec::new();
+    for server in &servers {
+        let locks = connect(&format!("{}?create=true&op_timeout=8s", server.url())).await.unwrap();
         use_once(&locks, "k/7").await.unwrap();
         server.sql("ALTER TABLE dlock_locks ADD CONSTRAINT not_eight CHECK (dlock_locks.key <> 'k/8')");
         server.sql("INSERT INTO dlock_locks VALUES ('k/9', 1, '{ no record', '', NULL, 0, '2020-01-01')");
-        let _locked = common::lock_row(&server).await;
-        let keys = keys();
-        for (key, used) in keys.iter().zip(join_all(keys.iter().map(|key| use_once(&locks, key))).await) {
-            match key.as_str() {
-                "k/7" | "k/8" => assert!(used.is_err(), "{key}"),
-                "k/9" => assert_eq!(used.unwrap_err().kind(), ErrorKind::Corrupt),
-                _ => assert!(used.is_ok(), "[delay] {key}: {used:?}"),
-            }
-        }
+        locked_rows.push(common::lock_row(server).await);
+        clients.push(locks);
     }
+    let check = async |locks: &Locks, key: &str| {
+        let used = use_once(locks, key).await;
+        match key {
+            "k/7" | "k/8" => assert!(used.is_err(), "{key}"),
+            "k/9" => assert_eq!(used.unwrap_err().kind(), ErrorKind::Corrupt),
+            _ => assert!(used.is_ok(), "{key}: {used:?}"),
+        }
+    };
+    let keys = keys();
+    join_all(clients.iter().map(|locks| join_all(keys.iter().map(|key| check(locks, key))))).await;
+    drop(locked_rows);
 }
 
 #[tokio::test(flavor = "multi_thread")]

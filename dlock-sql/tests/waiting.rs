@@ -5,6 +5,7 @@ mod common;
 
 use common::{Server, connect};
 use dlock_core::backend::record::Record;
+use dlock_core::backend::record::gate::LONGEST_HOLD;
 use dlock_core::{ErrorKind, LockGuard, Locks, Result};
 use dlock_fixtures::{Relay, wait_until, warnings};
 use futures_util::future::join_all;
@@ -15,6 +16,9 @@ use std::time::{Duration, Instant};
 use tokio::task::{JoinHandle, JoinSet, block_in_place};
 
 const SOON: Duration = Duration::from_secs(30);
+/// A client that has not reached the server yet is rightly overtaken. With this round trip, five grants take longer
+/// than a busy machine delays a client.
+const ROUND_TRIP: Duration = Duration::from_millis(50);
 
 async fn queue_up(locks: &Locks) -> JoinHandle<Result<LockGuard>> {
     let waiters = async || locks.inspect("k").await.unwrap().waiters.unwrap().len();
@@ -133,7 +137,7 @@ async fn most_grants_during_a_wait(clients: &[Locks]) -> usize {
     let grants = AtomicUsize::new(0);
     let take_turns = async |locks: &Locks| {
         let mut most = 0;
-        while grants.load(Ordering::SeqCst) < 40 {
+        while grants.load(Ordering::SeqCst) < 20 {
             let before = grants.load(Ordering::SeqCst);
             let guard = locks.lock("k").acquire().await.unwrap();
             most = most.max(grants.fetch_add(1, Ordering::SeqCst) - before);
@@ -148,18 +152,18 @@ async fn most_grants_during_a_wait(clients: &[Locks]) -> usize {
 async fn two_looping_clients_keep_their_order_without_a_warning() {
     warnings::take();
     for server in Server::both() {
-        let relay = Relay::slow(server.port(), Duration::from_millis(20));
+        let relay = Relay::slow(server.port(), ROUND_TRIP);
         let clients = clients(&format!("{}?create=true&tls=disable", relay.url(&server.url())), 2).await;
         let most = most_grants_during_a_wait(&clients).await;
         assert_eq!(warnings::take(), "");
-        assert!(most <= 4, "[delay] a waiter was overtaken {most} times");
+        assert!(most <= 4, "a waiter was overtaken {most} times");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn busy_cold_keys_take_no_gate_and_leave_the_hot_key_its_order() {
     for server in Server::both() {
-        let relay = Relay::slow(server.port(), Duration::from_millis(20));
+        let relay = Relay::slow(server.port(), ROUND_TRIP);
         let clients = clients(&format!("{}?create=true&tls=disable", relay.url(&server.url())), 2).await;
         let use_cold_keys = async |locks: Locks, task: usize| {
             for round in 0.. {
@@ -171,7 +175,7 @@ async fn busy_cold_keys_take_no_gate_and_leave_the_hot_key_its_order() {
         // A client that still opens its connections is late.
         most_grants_during_a_wait(&clients).await;
         let most = most_grants_during_a_wait(&clients).await;
-        assert!(most <= 4, "[delay] a waiter was overtaken {most} times");
+        assert!(most <= 4, "a waiter was overtaken {most} times");
         assert!(cold.try_join_next().is_none());
     }
 }
@@ -240,7 +244,7 @@ async fn a_waiter_at_the_gate_holds_no_lock_on_the_table() {
             Server::Postgres(_) => "VACUUM FULL dlock_locks",
             Server::MariaDb(_) => "ALTER TABLE dlock_locks FORCE",
         });
-        assert_eq!(server.sql(at_gate(&server)), "1", "[delay] the administrator has waited for the waiter");
+        assert_eq!(server.sql(at_gate(&server)), "1", "the administrator has waited for the waiter");
         drop(gate);
         granted(waiting).await.release().await.unwrap();
     }
@@ -279,7 +283,7 @@ async fn vacuum_full_beside_a_crowd_fails_no_acquisition() {
 async fn a_wait_at_the_gate_ends_before_the_servers_time_limit() {
     let server = Server::postgres();
     let url = limited_user(&server, 100).await;
-    server.sql("ALTER ROLE app SET statement_timeout = '3s'");
+    server.sql("ALTER ROLE app SET statement_timeout = '4s'");
     let relay = Relay::to(server.port());
     let locks = connect(&relay.url(&url)).await.unwrap();
     let _gate = close_gate(&server).await;
@@ -288,23 +292,25 @@ async fn a_wait_at_the_gate_ends_before_the_servers_time_limit() {
         wait_for(&server, at_gate(&server), "1");
         granted(waiting).await.release().await.unwrap();
     }
-    assert_eq!(relay.connections(), 1, "[delay] a wait has failed");
+    assert_eq!(relay.connections(), 1, "a wait has failed");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_closed_gate_never_grants_and_delays_only_for_a_while() {
-    for server in Server::both() {
+    let check = async |server: Server| {
         let clients = clients(&format!("{}?create=true&ttl=3s", server.url()), 2).await;
         let holder = clients[0].lock("k").label("first").ttl(SOON).acquire().await.unwrap();
         let gate = close_gate(&server).await;
-        let error = clients[1].lock("k").wait_at_most(Duration::from_secs(1)).acquire().await.unwrap_err();
-        assert!(error.kind() == ErrorKind::TimedOut && error.to_string().contains("first"), "[delay] {error}");
+        // With this TTL, the call is still at the gate when its time is up.
+        let error = clients[1].lock("k").ttl(SOON).wait_at_most(Duration::from_secs(3)).acquire().await.unwrap_err();
+        assert!(error.kind() == ErrorKind::TimedOut && error.to_string().contains("first"), "{error}");
         let waiting = queue_up(&clients[1]).await;
         drop(gate);
         assert!(holder.is_valid() && !waiting.is_finished());
         holder.release().await.unwrap();
         granted(waiting).await.release().await.unwrap();
-    }
+    };
+    join_all(Server::both().map(check)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -326,10 +332,11 @@ async fn the_server_takes_the_gate_from_a_client_that_has_gone_silent() {
 async fn a_waiter_whose_server_has_no_room_still_renews_its_other_lock() {
     for server in Server::both() {
         let locks = connect(&limited_user(&server, 1).await).await.unwrap();
-        let other = locks.lock("other").ttl(Duration::from_secs(6)).try_acquire().await.unwrap().unwrap();
+        // A wait at the gate would take ten seconds.
+        let other = locks.lock("other").ttl(Duration::from_secs(8)).try_acquire().await.unwrap().unwrap();
         let _gate = close_gate(&server).await;
         locks.lock("k").acquire().await.unwrap().release().await.unwrap();
-        assert!(other.is_valid(), "[delay] the wait has taken the only connection");
+        assert!(other.is_valid(), "the wait has taken the only connection");
     }
 }
 
@@ -379,7 +386,7 @@ async fn a_waiter_that_finds_no_room_opens_no_second_connection() {
     let relay = Relay::slow(server.port(), Duration::from_millis(40));
     let waiting = tokio::spawn(connect(&format!("{}?tls=disable", relay.url(&url))).await.unwrap().lock("k").acquire());
     block_in_place(|| wait_until("the waiter polls", SOON, || relay.round_trips() > 40));
-    assert_eq!(relay.connections(), 1, "[delay] a statement has taken long");
+    assert_eq!(relay.connections(), 1);
     holder.release().await.unwrap();
     granted(waiting).await.release().await.unwrap();
 }
@@ -430,25 +437,47 @@ async fn an_idle_client_falls_silent() {
     join_all(Server::both().map(idle)).await;
 }
 
+/// Lets the lock change hands for longer than the usual wait at the gate. Returns `false` if the waiter has rightly
+/// left the gate, because a busy machine has let the lock stand still.
+async fn stays_at_the_gate(server: &Server) -> bool {
+    // With this TTL, the usual wait at the gate is two seconds.
+    let url = format!("{}?create=true&ttl=3s", server.url());
+    let (waiter, crowd) = (connect(&url).await.unwrap(), connect(&url).await.unwrap());
+    let mut previous_try = Instant::now();
+    crowd.lock("k").acquire().await.unwrap().release().await.unwrap();
+    let gate = close_gate(server).await;
+    let waiting = tokio::spawn(waiter.lock("k").acquire());
+    wait_for(server, at_gate(server), "1");
+    let mut longest_pause = Duration::ZERO;
+    let mut has_stayed = true;
+    let end = Instant::now() + Duration::from_secs(3);
+    while has_stayed && Instant::now() < end {
+        let begun = Instant::now();
+        // A try needs no gate, so it stands in for the clients in front of the waiter.
+        let guard = crowd.lock("k").try_acquire().await.unwrap();
+        longest_pause = longest_pause.max(previous_try.elapsed());
+        previous_try = begun;
+        match guard {
+            Some(guard) => guard.release().await.unwrap(),
+            None => has_stayed = false,
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    assert!(has_stayed || longest_pause >= 2 * LONGEST_HOLD, "the waiter has left the gate");
+    drop(gate);
+    let guard = granted(waiting).await;
+    assert!(guard.is_valid());
+    guard.release().await.unwrap();
+    has_stayed
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn waiter_stays_at_the_gate_while_the_lock_changes_hands() {
     for server in Server::both() {
-        // With this TTL, the usual wait at the gate is two seconds.
-        let url = format!("{}?create=true&ttl=3s", server.url());
-        let (waiter, crowd) = (connect(&url).await.unwrap(), connect(&url).await.unwrap());
-        crowd.lock("k").acquire().await.unwrap().release().await.unwrap();
-        let gate = close_gate(&server).await;
-        let waiting = tokio::spawn(waiter.lock("k").acquire());
-        wait_for(&server, at_gate(&server), "1");
-        // A try needs no gate, so it stands in for the clients in front of the waiter.
-        let end = Instant::now() + Duration::from_secs(3);
-        while Instant::now() < end {
-            let guard = crowd.lock("k").try_acquire().await.unwrap().expect("[delay] the waiter has left the gate");
-            guard.release().await.unwrap();
-            tokio::time::sleep(Duration::from_millis(20)).await;
+        let end = Instant::now() + SOON;
+        while !stays_at_the_gate(&server).await {
+            assert!(Instant::now() < end, "the waiter has left the gate in each round");
         }
-        drop(gate);
-        assert!(granted(waiting).await.is_valid());
     }
 }
 

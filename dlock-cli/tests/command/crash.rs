@@ -85,12 +85,12 @@ fn killed_server(mut store: TestStore) {
     let (code, messages) = wait_for_exit(first, SOON);
     assert_eq!(code, Some(76), "{messages}");
     assert!(store.journal().contains("got TERM"));
-    // The deadline is at most one TTL after the server's last answer. `dlock` then tries for up to half a second to
-    // release the lock.
     let took = killed.elapsed();
-    assert!(took < Duration::from_millis(3_500), "[delay] {took:?} after the kill");
     assert!(started.elapsed() > Duration::from_secs(1));
     assert_command_has_stopped(&store);
+    // The deadline is at most one TTL after the server's last answer. `dlock` then tries for up to half a second to
+    // release the lock.
+    assert!(took < Duration::from_millis(3_500), "[delay] {took:?} after the kill");
 }
 
 /// Checks that the command no longer writes to the journal.
@@ -109,8 +109,8 @@ fn ignores_sigterm(mut store: TestStore) {
     let killed = Instant::now();
     assert_eq!(wait_for_exit(first, SOON).0, Some(76));
     let took = killed.elapsed();
-    assert!(took < Duration::from_millis(3_000), "[delay] {took:?} after the kill, with a TTL of 2s");
     assert_command_has_stopped(&store);
+    assert!(took < Duration::from_millis(3_000), "[delay] {took:?} after the kill, with a TTL of 2s");
 }
 
 /// The next holder starts 30 ms after the first holder's deadline, and must find the first command dead.

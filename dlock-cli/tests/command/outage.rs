@@ -1,7 +1,8 @@
 //! If the store is down, `dlock` must never report that another client holds the lock.
 
 use crate::common::{Replica, SOON, TestStore, stderr, wait_for_exit};
-use dlock_fixtures::{Disturbance, RedisOptions, RedisServer, Relay, wait_until, with_parameters};
+use dlock_conformance::proxy::{Action, Direction, Proxy, Requests};
+use dlock_fixtures::{RedisOptions, RedisServer, Relay, wait_until, with_parameters};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -210,18 +211,20 @@ fn request_in_doubt_is_withdrawn(store: TestStore) {
     let key = "in-doubt";
     // ZooKeeper's first request for a new key only fails for want of its folder.
     assert!(store.output(&["run", key, "--", "true"]).status.success());
-    let link = Relay::recording(store.server.as_ref().unwrap().port());
-    // The delay gives this test the time to hold back the reply.
-    link.disturb(Disturbance { delay: Duration::from_millis(300), ..Disturbance::default() });
-    let mut run = store.dlock(&["--url", &link.url(&store.url), "run"]);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let server = format!("127.0.0.1:{}", store.server.as_ref().unwrap().port());
+    let link = runtime.block_on(Proxy::any_protocol(&server)).unwrap();
+    let request = link.on(Requests::with(key), 0, Action::Hold);
+    let mut run = store.dlock(&["--url", &store.url.replace(&server, &link.address().to_string()), "run"]);
     let run = run.args(["--wait", "0", key, "--", "true"]).stderr(Stdio::piped()).spawn().unwrap();
     let is_held = || store.output(&["show", "--quiet", key]).status.success();
-    wait_until("the request", SOON, || String::from_utf8_lossy(&link.sent()).contains(key));
-    link.disturb(Disturbance { holds_replies: true, ..Disturbance::default() });
+    wait_until("the request", SOON, || request.is_triggered());
+    link.freeze(Direction::Down);
+    request.resume();
     std::thread::sleep(Duration::from_secs(7));
-    link.disturb(Disturbance::default());
+    runtime.block_on(link.heal());
     let (code, text) = wait_for_exit(run, SOON);
-    assert_eq!(code, Some(69), "[delay] {text}");
+    assert_eq!(code, Some(69), "{text}");
     assert!(!is_held(), "{text}");
 }
 

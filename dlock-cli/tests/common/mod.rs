@@ -111,6 +111,6 @@ pub fn wait_for_exit(child: Child, limit: Duration) -> (Option<i32>, String) {
     let started = Instant::now();
     wait_until("the process ends", limit, || child.try_wait().unwrap().is_some());
     let output = child.wait_with_output().unwrap();
-    assert!(started.elapsed() <= limit + SOON, "[delay] the output of the process ended late");
+    assert!(started.elapsed() <= limit + SOON, "another process has kept the output open");
     (output.status.code(), stderr(&output))
 }

@@ -61,5 +61,5 @@ pub(crate) async fn works_with_any_ttl(url: &str) {
         assert_eq!(counts, [2 * REPLICAS, REPLICAS, 1], "with a TTL of {ttl}");
     };
     let all = join_all(["1s", "30s", "5m"].map(run));
-    tokio::time::timeout(Duration::from_secs(180), all).await.expect("[delay] the replicas finish");
+    tokio::time::timeout(Duration::from_secs(180), all).await.expect("the replicas finish");
 }

@@ -128,7 +128,7 @@ fn each_time_has_one_success(store: TestStore) {
         assert!(ran <= times.len() + 1, "{times:?}");
         let parsed: Vec<_> = times.iter().map(|time| humantime::parse_rfc3339(time).unwrap()).collect();
         let has_no_gap = parsed.windows(2).all(|pair| pair[0] + Duration::from_secs(SECONDS) == pair[1]);
-        assert!(has_no_gap, "[delay] a time has no success: {times:?}");
+        assert!(has_no_gap, "a time has no success: {times:?}");
     }
 }
 
@@ -169,5 +169,5 @@ fn dispatcher_starts_each_time_once_across_a_deployment() {
     assert!(times.is_sorted_by(|a, b| a < b), "a time has started twice:\n{}", store.journal());
     assert_eq!(store.entries("task").len(), times.len());
     let has_no_gap = times.windows(2).all(|pair| pair[0] + Duration::from_secs(SECONDS) == pair[1]);
-    assert!(has_no_gap, "[delay] a time has not started:\n{}", store.journal());
+    assert!(has_no_gap, "a time has not started:\n{}", store.journal());
 }

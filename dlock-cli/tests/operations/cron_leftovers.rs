@@ -58,7 +58,7 @@ fn ordinary_commands_and_those_that_follow_the_advice_get_no_message() {
     let replica = Replica::start(&store, "r", &lines.concat());
     replica.wait_for_count("@reboot: succeeded", entries.len());
     let log = replica.stop();
-    assert!(!log.contains(KEEP_OPEN), "[delay] a process has ended late, or the message is wrong: {log}");
+    assert!(!log.contains(KEEP_OPEN), "{log}");
 }
 
 #[test]

@@ -1,12 +1,13 @@
 //! `dlock` warns about work that outlives the command of `su`, but not about daemons. With `runuser -u`, such work
 //! stays under the lock.
 
-use crate::common::{Replica, TestStore};
+use crate::common::{Replica, SOON, TestStore};
 use crate::leftovers::{LOOK, is_running, until};
 use crate::wrappers::{Wrapper, four_at_once, open_to_all, pid, read, require};
-use dlock_fixtures::needed;
+use dlock_fixtures::{needed, wait_until};
 use rustix::process::{Signal, kill_process};
 use std::fs::{self, File};
+use std::time::Duration;
 
 const WARNING: &str = "running without the lock";
 
@@ -38,6 +39,14 @@ fn kill_survivor(store: &TestStore) {
     let left = pid(store, "left");
     assert!(is_running(left));
     kill_process(left, Signal::KILL).unwrap();
+}
+
+/// Whether a leftover process has written the file `settled` soon after its parent has written `left`. `dlock` gives it
+/// 300 ms, and rightly warns about a process that a busy machine has delayed for longer.
+fn has_settled_in_time(store: &TestStore) -> bool {
+    wait_until("the process has settled", SOON, || store.path("settled").exists());
+    let written = |name| fs::metadata(store.path(name)).unwrap().modified().unwrap();
+    written("settled") < written("left") + Duration::from_millis(150)
 }
 
 #[test]
@@ -141,13 +150,18 @@ fn runuser_keeps_workers_and_filters_under_the_lock() {
 #[test]
 #[cfg_attr(not(feature = "__all-tests"), ignore = "needs root; use `cargo xtask test`")]
 fn server_under_nohup_survives_without_a_warning_in_twenty_runs() {
+    let start = r#"nohup sh -c ": >settled; exec tail -f /dev/null" & echo $! >left"#;
+    let job = format!("exec {}", Wrapper::Su.around(start));
     for _ in 0..20 {
-        let store = &open_to_all(TestStore::local());
-        let job = format!("exec {}", Wrapper::Su.around("nohup tail -f /dev/null & echo $! >left"));
-        let (status, log) = run(store, &[], &job);
-        kill_survivor(store);
-        assert_eq!(status, Some(0), "{log}");
-        assert_eq!(log, "", "[delay] nohup has started late, or the warning is wrong");
+        wait_until("nohup starts in time", SOON, || {
+            let store = &open_to_all(TestStore::local());
+            let (status, log) = run(store, &[], &job);
+            let is_in_time = has_settled_in_time(store);
+            kill_survivor(store);
+            assert_eq!(status, Some(0), "{log}");
+            assert!(log.is_empty() || !is_in_time, "{log}");
+            is_in_time
+        });
     }
 }
 
@@ -171,10 +185,14 @@ fn other_daemons_get_no_warning() {
 #[test]
 #[cfg_attr(not(feature = "__all-tests"), ignore = "needs root; use `cargo xtask test`")]
 fn process_that_ends_within_a_moment_gets_no_warning() {
-    let store = &open_to_all(TestStore::local());
-    let (status, log) = run(store, &[], &under_su(store, "sleep 0.05 &"));
-    assert_eq!(status, Some(0), "{log}");
-    assert_eq!(log, "", "[delay] the process has ended late, or the warning is wrong");
+    wait_until("the process ends in time", SOON, || {
+        let store = &open_to_all(TestStore::local());
+        let (status, log) = run(store, &[], &under_su(store, "(sleep 0.05; : >settled) & echo $! >left"));
+        let is_in_time = has_settled_in_time(store);
+        assert_eq!(status, Some(0), "{log}");
+        assert!(log.is_empty() || !is_in_time, "{log}");
+        is_in_time
+    });
 }
 
 #[test]

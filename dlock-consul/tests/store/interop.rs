@@ -199,7 +199,7 @@ async fn holder_is_told_that_another_program_has_taken_the_key() {
     let locks = client(&server).await;
     let guard = locks.lock("a/b").ttl(Duration::from_secs(6)).acquire().await.unwrap();
     server.api("DELETE", &format!("/v1/kv/{FOLDER}/.lock"), "");
-    tokio::time::timeout(guard.ttl(), guard.lost()).await.expect("[delay] the loss is noticed within a TTL");
+    tokio::time::timeout(guard.ttl(), guard.lost()).await.expect("the loss is noticed within a TTL");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -60,7 +60,7 @@ async fn ended_session_is_reported_and_replaced() {
     server.api("PUT", &format!("/v1/session/destroy/{}", sessions[0]), "");
     for guard in &guards {
         assert_eq!(
-            tokio::time::timeout(ttl, guard.lost()).await.expect("[delay] the loss is noticed within a TTL"),
+            tokio::time::timeout(ttl, guard.lost()).await.expect("the loss is noticed within a TTL"),
             LostCause::SessionEnded
         );
     }

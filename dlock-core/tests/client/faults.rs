@@ -1,7 +1,9 @@
 //! Tests with a store that rejects requests, or loses or delays its replies.
 
+use crate::stopwatch::timed;
 use crate::support::{Hooked, SECOND, Step, client, poll_once, queued};
-use dlock_core::{Effect, Error, ErrorKind, HolderId, Locks, Result};
+use dlock_core::memory::Memory;
+use dlock_core::{Clock, Effect, Error, ErrorKind, HolderId, Locks, Result};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -60,18 +62,20 @@ async fn an_outage_during_the_wait_is_not_reported_as_contention() {
 #[tokio::test]
 async fn an_outage_is_reported_to_all_tasks_at_once() {
     let refuses = watch::Sender::new(false);
-    let (backend, _) = refusing(&refuses);
+    let (mut backend, _) = refusing(&refuses);
+    let clock = Clock::manual();
+    Arc::get_mut(&mut backend).unwrap().memory = Memory::with_clock(clock.clone());
     let locks = Locks::builder(backend.clone()).outage(SECOND).build().unwrap();
     let _holder = client(&backend.memory).lock("a").acquire().await.unwrap();
     let waiting: Vec<_> = (0..10).map(|_| tokio::spawn(locks.lock("a").acquire())).collect();
     queued(&locks, 1).await;
     refuses.send_replace(true);
-    let start = std::time::Instant::now();
-    for task in waiting {
-        assert_eq!(task.await.unwrap().unwrap_err().kind(), ErrorKind::Unavailable);
+    let (results, took) = timed(&clock, futures_util::future::join_all(waiting)).await;
+    for result in results {
+        assert_eq!(result.unwrap().unwrap_err().kind(), ErrorKind::Unavailable);
     }
-    // If the tasks failed one by one, the test would take ten seconds.
-    assert!(start.elapsed() < 5 * SECOND, "[delay] after {:?}", start.elapsed());
+    // If the tasks failed one by one, they would take ten seconds.
+    assert!(took < 5 * SECOND, "after {took:?}");
 }
 
 #[tokio::test]

@@ -1,5 +1,6 @@
 //! Tests how the tasks of one client pass a lock to each other (rules T1 to T5).
 
+use crate::stopwatch::timed;
 use crate::support::{SECOND, builder, eventually, expect_empty, poll_once, queued};
 use dlock_core::memory::Memory;
 use dlock_core::{Clock, ErrorKind, FencingToken, Locks, LostCause, Moment};
@@ -173,8 +174,7 @@ async fn a_task_that_is_not_polled_delays_others_by_at_most_a_second() {
     })
     .await;
     let took = clock.now().since(start);
-    assert!(took >= SECOND, "after {took:?}");
-    assert!(took < 5 * SECOND, "[delay] after {took:?}");
+    assert!((SECOND..5 * SECOND).contains(&took), "after {took:?}");
     let other = other.await.unwrap().unwrap();
     // `unpolled` has lost the lock, and now waits for a new lease.
     assert!(poll_once(&mut unpolled).await.is_none());
@@ -186,7 +186,8 @@ async fn a_task_that_is_not_polled_delays_others_by_at_most_a_second() {
 
 #[tokio::test]
 async fn another_client_waits_for_one_window_and_one_hold() {
-    let memory = Memory::new();
+    let clock = Clock::manual();
+    let memory = Memory::with_clock(clock.clone());
     let busy = client(&memory, SECOND / 20);
     let other = client(&memory, SECOND / 20);
     let is_over = Arc::new(AtomicBool::new(false));
@@ -204,13 +205,13 @@ async fn another_client_waits_for_one_window_and_one_hold() {
     }
     let mut longest = Duration::ZERO;
     for _ in 0..20 {
-        let start = Instant::now();
-        other.lock("a").acquire().await.unwrap().release().await.unwrap();
-        longest = longest.max(start.elapsed());
+        let turn = async { other.lock("a").acquire().await.unwrap().release().await.unwrap() };
+        let ((), took) = timed(&clock, turn).await;
+        longest = longest.max(took);
     }
     is_over.store(true, Ordering::SeqCst);
-    tasks.join_all().await;
-    assert!(longest < 3 * SECOND, "[delay] another client waited for {longest:?}");
+    timed(&clock, tasks.join_all()).await;
+    assert!(longest < SECOND / 4, "another client waited for {longest:?}");
 }
 
 #[tokio::test]
@@ -352,13 +353,16 @@ async fn closing_a_client_ends_all_waits() {
 
 #[tokio::test]
 async fn closing_a_client_does_not_wait_for_a_task_that_is_not_polled() {
-    let (memory, one, two) = two_clients();
+    let clock = Clock::manual();
+    let memory = Memory::with_clock(clock.clone());
+    let one = client(&memory, SECOND / 100);
+    let two = client(&memory, SECOND / 100);
     let guard = two.lock("a").acquire().await.unwrap();
     let mut unpolled = one.lock("a").acquire();
     assert!(poll_once(&mut unpolled).await.is_none());
-    let start = Instant::now();
-    one.close().await.unwrap();
-    assert!(start.elapsed() < 4 * SECOND, "[delay] closing took {:?}", start.elapsed());
+    let (closed, took) = timed(&clock, one.close()).await;
+    closed.unwrap();
+    assert!(took < 4 * SECOND, "closing took {took:?}");
     assert_eq!(two.inspect("a").await.unwrap().waiters.unwrap().len(), 0);
     assert_eq!(unpolled.await.unwrap_err().kind(), ErrorKind::Closed);
     guard.release().await.unwrap();

@@ -1,5 +1,6 @@
 //! Tests the application API with the in-memory backend.
 
+use crate::stopwatch::timed;
 use crate::support::{SECOND, builder, client, expect_empty, poll_once, queued};
 use dlock_core::memory::Memory;
 use dlock_core::{Clock, ErrorKind, LockKey, LostCause, StoreUrl};
@@ -188,15 +189,15 @@ async fn try_run_runs_the_body_if_the_lock_is_free() {
 
 #[tokio::test]
 async fn a_closed_client_has_no_locks_and_acquires_none() {
-    let memory = Memory::new();
+    let clock = Clock::manual();
+    let memory = Memory::with_clock(clock.clone());
     let locks = client(&memory);
     let guard = locks.lock("a").acquire().await.unwrap();
     let mut waiting = pin!(locks.lock("a").acquire());
     assert!(poll_once(&mut waiting).await.is_none());
-    let start = std::time::Instant::now();
-    let (closed, refused) = tokio::join!(locks.close(), waiting);
+    let ((closed, refused), took) = timed(&clock, async { tokio::join!(locks.close(), waiting) }).await;
     closed.unwrap();
-    assert!(start.elapsed() < 4 * SECOND, "[delay] closing waited for a call that had ended");
+    assert!(took < 4 * SECOND, "closing waited for a call that had ended");
     assert_eq!(refused.unwrap_err().kind(), ErrorKind::Closed);
     assert!(!guard.is_valid());
     assert_eq!(guard.lost().await, LostCause::Released);

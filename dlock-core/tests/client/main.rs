@@ -27,4 +27,5 @@ mod record_properties;
 #[allow(unreachable_pub)]
 mod refusals;
 mod runtimes;
+mod stopwatch;
 mod unpolled;

@@ -73,18 +73,18 @@ async fn hanging_release_does_not_delay_a_try_of_any() {
 
 #[test]
 fn hanging_release_does_not_delay_a_blocking_try_of_any() {
-    let locks = dlock_core::blocking::Locks::new(Memory::new()).unwrap();
+    let locks = dlock_core::blocking::Locks::new(Memory::with_clock(Clock::manual())).unwrap();
     let lock = locks.as_async().lock("a");
     let release = lock.try_acquire().now_or_never().unwrap().unwrap().unwrap().release();
-    // A call that waited for the release would get `a`, unless it had given up by then.
+    // A call that waited for the release would get `a`, because it never gives up while the clock stands still.
     std::thread::scope(|scope| {
         let (done, is_done) = std::sync::mpsc::channel::<()>();
         scope.spawn(move || {
-            let _ = is_done.recv_timeout(2 * SECOND);
+            let _ = is_done.recv_timeout(30 * SECOND);
             drop(release);
         });
         let guard = locks.any(["a", "b"]).try_acquire().unwrap().unwrap();
-        assert_eq!(guard.name(), "b", "[delay] the call has waited for the release");
+        assert_eq!(guard.name(), "b", "the call has waited for the release");
         drop(done);
     });
 }

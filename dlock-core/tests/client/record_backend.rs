@@ -1,6 +1,7 @@
 //! Tests [`RecordBackend`] on a store that counts its requests and can lose replies.
 
 use crate::fake_store::{FakeStore, Profile, Rival, Time};
+use crate::stopwatch::timed;
 use dlock_core::backend::record::{Change, Entry, Holder, Record, RecordBackend, RecordStore, SwapOutcome};
 use dlock_core::backend::{Attempt, Lease, LockBackend, Release, Request};
 use dlock_core::memory::Memory;
@@ -140,19 +141,16 @@ async fn client_that_was_paused_before_its_write_does_not_reuse_a_token() {
 
 #[tokio::test]
 async fn acquisition_that_is_not_polled_does_not_block_others() {
-    let store =
-        FakeStore::over(&Memory::new(), Profile { write_time: Duration::from_millis(200), ..Profile::default() });
-    let backend = RecordBackend::with_store(store);
+    let clock = Clock::manual();
+    let profile = Profile { write_time: Duration::from_millis(200), ..Profile::default() };
+    let backend = RecordBackend::with_store(FakeStore::over(&Memory::with_clock(clock.clone()), profile));
     let forgotten = request();
     let mut forgotten = std::pin::pin!(backend.acquire(&forgotten));
     assert!((&mut forgotten).now_or_never().is_none(), "its swap is in flight");
-    let start = backend.clock().now();
-    assert!(matches!(
-        backend.acquire(&request().with_op_timeout(Duration::from_secs(30))).await.unwrap(),
-        Attempt::Acquired(_)
-    ));
-    let took = backend.clock().now().since(start);
-    assert!(took < Duration::from_secs(10), "[delay] {took:?}");
+    let next = request().with_op_timeout(Duration::from_secs(30));
+    let (attempt, took) = timed(&clock, backend.acquire(&next)).await;
+    assert!(matches!(attempt.unwrap(), Attempt::Acquired(_)));
+    assert!(took < Duration::from_secs(10), "{took:?}");
 }
 
 #[tokio::test]

@@ -33,7 +33,6 @@ async fn unneeded_entry_is_deleted_within_a_ttl() {
     let began = clock.now();
     let next = other.lock("unneeded").wait_at_most(Duration::from_secs(30)).acquire().await.unwrap();
     let took = clock.now().since(began);
-    assert!(took < ttl + Duration::from_secs(2), "[delay] deleted only after {took:?}");
     clock.sleep(ttl).await;
     assert!(guard.is_valid() && !waiting.is_finished());
     assert_eq!(server.keys("dlock/held/").len() + server.keys("dlock/waited/").len(), 3, "a needed entry was deleted");
@@ -41,6 +40,7 @@ async fn unneeded_entry_is_deleted_within_a_ttl() {
     waiting.await.unwrap().unwrap().release().await.unwrap();
     guard.release().await.unwrap();
     next.release().await.unwrap();
+    assert!(took < ttl + Duration::from_secs(2), "[delay] deleted only after {took:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

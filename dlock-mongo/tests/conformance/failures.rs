@@ -13,18 +13,17 @@ use std::time::{Duration, Instant};
 /// No member calls an election by itself during a test.
 const NEVER: Duration = Duration::from_secs(600);
 
-async fn connect_in_time(url: &str) -> Result<Locks> {
+async fn expect_unavailable_in_time(url: &str, text: &str) {
     let begun = Instant::now();
-    let result = registry().connect(&format!("{url}&op_timeout=3s")).await;
+    assert_error(registry().connect(&format!("{url}&op_timeout=3s")).await, Unavailable, text);
     assert!(begun.elapsed() < Duration::from_secs(4), "[delay] connecting took {:?}", begun.elapsed());
-    result
 }
 
 pub(crate) async fn unreachable_server_is_named() {
-    assert_error(connect_in_time(&MongoServer::url_at("127.0.0.1:1")).await, Unavailable, "no server can be reached");
+    expect_unavailable_in_time(&MongoServer::url_at("127.0.0.1:1"), "no server can be reached").await;
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = silent.local_addr().unwrap().to_string();
-    assert_error(connect_in_time(&MongoServer::url_at(&address)).await, Unavailable, &address);
+    expect_unavailable_in_time(&MongoServer::url_at(&address), &address).await;
 }
 
 pub(crate) async fn replica_set_without_a_configuration_is_named() {
@@ -107,7 +106,7 @@ pub(crate) async fn hanging_server_does_not_exhaust_the_pool() {
 pub(crate) async fn secondary_alone_and_arbiter_are_named() {
     let mut servers = MongoServer::start_cluster(3, NEVER);
     let through_secondary = MongoServer::url_of_set(&servers[1].address());
-    assert_error(connect_in_time(&servers[1].url()).await, Unavailable, "only a secondary");
+    expect_unavailable_in_time(&servers[1].url(), "only a secondary").await;
     let locks = connect(&through_secondary).await.unwrap();
     assert_finding(&locks, "replica", Severity::Ok, "3 members").await;
     assert_finding(
@@ -140,7 +139,7 @@ pub(crate) async fn secondary_alone_and_arbiter_are_named() {
     assert_finding(&locks, "replica", Severity::Warning, "arbiter").await;
 
     servers[0].kill();
-    assert_error(connect_in_time(&through_secondary).await, Unavailable, "only a secondary");
+    expect_unavailable_in_time(&through_secondary, "only a secondary").await;
 }
 
 /// The other members might have granted the lock meanwhile. With weaker concerns, each of these calls would succeed.

@@ -8,7 +8,7 @@ use dlock_mongo::MongoStore;
 use futures_util::TryStreamExt;
 use futures_util::future::join_all;
 use mongodb::bson::{Document, doc};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 fn count(relay: &Relay, command: &str) -> usize {
     String::from_utf8_lossy(&relay.sent()).matches(&format!("{command}\0")).count()
@@ -35,9 +35,12 @@ pub(crate) async fn free_lock_takes_two_round_trips_and_a_waiter_is_woken() {
         let requests_for_events = count(&relay, "getMore");
         until("the stream is open", async || count(&relay, "getMore") > requests_for_events).await;
         guard.release().await.unwrap();
+        let released = Instant::now();
+        let next = tokio::time::timeout(Duration::from_secs(30), waiter).await.expect("the waiter gets the lock");
+        let took = released.elapsed();
+        next.unwrap().unwrap().release().await.unwrap();
         // Without the event, the waiter would ask again five seconds after it was queued.
-        let woken = tokio::time::timeout(Duration::from_secs(3), waiter).await;
-        woken.expect("[delay] the waiter was not woken").unwrap().unwrap().release().await.unwrap();
+        assert!(took < Duration::from_secs(3), "[delay] the waiter was woken after {took:?}");
     }
     assert_eq!(count(&relay, "$changeStream"), 1);
 

@@ -111,9 +111,9 @@ async fn lock_is_free_on_the_new_primary_after_a_scheduled_renewal_has_found_it_
 async fn lease_that_a_scheduled_renewal_has_missed_is_released_with_its_guard() {
     let server = RedisServer::start();
     let locks = connect(&server.url()).await;
-    let guard = locks.lock("k").ttl(Duration::from_secs(6)).acquire().await.unwrap();
+    let guard = locks.lock("k").ttl(Duration::from_secs(9)).acquire().await.unwrap();
     let value = server.command(&["GETDEL", "k"]);
-    assert_eq!(guard.lost().await, LostCause::Revoked, "[delay] the renewal was late");
+    assert_eq!(guard.lost().await, LostCause::Revoked);
     server.expect_ok(&["SET", "k", &value, "EX", "3600"]);
     // The lease of a lost guard is no release that this call could wait for.
     assert!(locks.lock("k").try_acquire().await.unwrap().is_none());

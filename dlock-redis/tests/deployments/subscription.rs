@@ -48,10 +48,10 @@ async fn waiter_polls_until_its_client_has_subscribed_again() {
         let calls = statistics.split_once("cmdstat_evalsha:calls=").unwrap().1;
         calls.split_once(',').unwrap().0.parse::<u32>().unwrap()
     };
-    // A subscribed waiter would ask every five seconds.
     let before = scripts();
-    let polls = eventually("the waiter polls", async || scripts() >= before + 6);
-    tokio::time::timeout(Duration::from_secs(10), polls).await.expect("[delay] the waiter polls");
+    let begun = Instant::now();
+    eventually("the waiter polls", async || scripts() >= before + 6).await;
+    let took = begun.elapsed();
     guard.release().await.unwrap();
     let next = waiter.await.unwrap().unwrap();
 
@@ -59,4 +59,6 @@ async fn waiter_polls_until_its_client_has_subscribed_again() {
     server.expect_ok(&["ACL", "SETUSER", "default", "+subscribe"]);
     eventually("both clients have subscribed", async || subscribers(&server) == 2).await;
     next.release().await.unwrap();
+    // A subscribed waiter would ask every five seconds.
+    assert!(took < Duration::from_secs(10), "[delay] six polls took {took:?}");
 }

@@ -85,10 +85,13 @@ async fn clients_keep_and_take_locks_after_a_failover() {
     first.release().await.unwrap();
 
     stop.store(1, Ordering::SeqCst);
+    let mut slowest = Duration::ZERO;
     for task in load {
         let (taken, longest) = task.await.unwrap();
-        assert!(taken > 10 && longest < OP_TIMEOUT, "[delay] {taken} taken, the slowest after {longest:?}");
+        assert!(taken > 10, "a task has got its lock only {taken} times");
+        slowest = slowest.max(longest);
     }
+    assert!(slowest < OP_TIMEOUT, "[delay] the slowest acquisition took {slowest:?}");
 }
 
 #[tokio::test]

@@ -6,7 +6,7 @@ use dlock_fixtures::RedisServer;
 use dlock_redis::RedisBackend;
 use redis::Commands;
 use std::collections::HashMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 #[tokio::test]
 async fn a_forged_notification_grants_nothing() {
@@ -31,11 +31,10 @@ async fn a_forged_notification_grants_nothing() {
     assert!(granted.is_err(), "the waiter took a lock that is held: {granted:?}");
 
     held.release().await.unwrap();
-    let next = tokio::time::timeout(Duration::from_secs(3), waiting)
-        .await
-        .expect("[delay] the waiter is notified")
-        .unwrap()
-        .unwrap();
+    let released = Instant::now();
+    let next = tokio::time::timeout(Duration::from_secs(30), waiting).await.unwrap().unwrap().unwrap();
+    let took = released.elapsed();
     assert!(next.token().0 < 9_007_199_254_740_000);
     next.release().await.unwrap();
+    assert!(took < Duration::from_secs(3), "[delay] the waiter was notified after {took:?}");
 }

@@ -63,7 +63,7 @@ async fn locks_survive_a_failover(primary: Server, replica: Server, user: &str) 
     // Wait for two renewals, because the old primary may have replied to the first one.
     for _ in 0..2 {
         let renewals = join_all(held.iter().map(|guard| guard.renewed(guard.valid_until())));
-        tokio::time::timeout(TTL, renewals).await.expect("[delay] all are renewed in time");
+        tokio::time::timeout(TTL, renewals).await.expect("each lease is renewed before it ends");
     }
     is_over.store(true, Ordering::SeqCst);
     for task in load {

@@ -265,7 +265,7 @@ async fn idle_connection_is_kept_alive_and_a_forgotten_one_is_replaced() {
     gateways[0].forget_connections();
     gateways[1].take_round_trips();
     tokio::time::sleep(Duration::from_secs(21)).await;
-    assert_eq!(gateways[1].take_round_trips(), 1, "[delay] one ping in the background");
+    assert_eq!(gateways[1].take_round_trips(), 1, "one ping in the background");
     clients[1].inspect("k").await.unwrap();
     assert_eq!(gateways[1].take_round_trips(), 1);
     clients[0].lock("k").try_acquire().await.unwrap().unwrap().release().await.unwrap();

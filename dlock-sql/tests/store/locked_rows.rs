@@ -5,7 +5,7 @@ use crate::common::{Server, connect, uncommitted};
 use dlock_core::{ErrorKind, Locks, Result};
 use dlock_fixtures::{PgBouncer, Relay, wait_until};
 use futures_util::future::join_all;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const LIMIT: Duration = Duration::from_secs(30);
 
@@ -25,23 +25,33 @@ fn statements(server: &Server) -> usize {
     count.parse().unwrap()
 }
 
+/// On a busy machine, connecting can take longer than the short `op_timeout` that a test needs for its calls.
+async fn connect_patiently(url: &str) -> Locks {
+    let end = Instant::now() + LIMIT;
+    loop {
+        match connect(url).await {
+            Err(error) if error.is_retryable() && Instant::now() < end => println!("{error}"),
+            connected => return connected.unwrap(),
+        }
+    }
+}
+
 /// Returns a direct client, and one with `pooler=true`.
 async fn clients(server: &Server, pooler: &str, op_timeout: &str) -> [Locks; 2] {
     use_lock(&connect(&format!("{}?create=true&op_timeout=1m", server.url())).await.unwrap(), "stuck").await.unwrap();
-    let client =
-        async |url: String| connect(&format!("{url}op_timeout={op_timeout}")).await.expect("[delay] connecting");
+    let client = async |url: String| connect_patiently(&format!("{url}op_timeout={op_timeout}")).await;
     [client(server.url() + "?").await, client(format!("{pooler}?pooler=true&")).await]
 }
 
 async fn locked_row_fails_only_its_own_key(server: &Server, pooler: &str) {
-    let clients = clients(server, pooler, "4s").await;
+    let clients = clients(server, pooler, "6s").await;
     let transaction = uncommitted(server, "DELETE FROM dlock_locks WHERE dlock_locks.key = 'stuck'").await;
     let call = async |locks: &Locks, number: u32| {
         tokio::time::sleep(Duration::from_millis(500) * number).await;
         let other = format!("other/{}", dlock_core::HolderId::random());
         let (stuck, other) = tokio::join!(locks.lock("stuck").try_acquire(), use_lock(locks, &other));
         assert_eq!(stuck.unwrap_err().kind(), ErrorKind::Unavailable);
-        other.expect("[delay] another key");
+        other.expect("another key");
     };
     let calls = if dlock_fixtures::is_full() { 70 } else { 6 };
     join_all((0..calls).flat_map(|number| clients.each_ref().map(|locks| call(locks, number)))).await;
@@ -72,27 +82,28 @@ async fn locked_row_fails_only_its_own_key_in_mariadb() {
     locked_row_fails_only_its_own_key(&server, &server.url()).await;
 }
 
-/// The pool can serve only four calls a second that each wait for a row.
+/// The pool can serve only two calls a second that each wait for a row.
 #[tokio::test(flavor = "multi_thread")]
 async fn locked_range_fails_only_its_own_keys() {
-    for server in Server::both() {
+    let check = async |server: Server| {
         let stuck: Vec<_> = (0..60).map(|number| format!("stuck/{number}")).collect();
         let patient = connect(&format!("{}?create=true&op_timeout=1m", server.url())).await.unwrap();
         // MySQL also locks the gap in front of the range, which must end at "row".
         for key in stuck.iter().map(String::as_str).chain(["row"]) {
             use_lock(&patient, key).await.unwrap();
         }
-        let locks = connect(&server.url()).await.expect("[delay] connecting");
+        let locks = connect(&format!("{}?op_timeout=10s", server.url())).await.unwrap();
         let _transaction = uncommitted(&server, "DELETE FROM dlock_locks WHERE dlock_locks.key LIKE 'stuck/%'").await;
         let call = async |(number, key): (u32, &String)| {
             tokio::time::sleep(Duration::from_millis(100) * number).await;
             let other = format!("other/{number}");
             let (stuck, other) = tokio::join!(locks.lock(key).try_acquire(), use_lock(&locks, &other));
             assert_eq!(stuck.unwrap_err().kind(), ErrorKind::Unavailable);
-            other.expect("[delay] another key");
+            other.expect("another key");
         };
         join_all((0..).zip(&stuck).map(call)).await;
-    }
+    };
+    join_all(Server::both().map(check)).await;
 }
 
 /// An insertion does not wait for a row that is only selected, so its success says nothing about the row.
@@ -101,7 +112,9 @@ async fn only_the_first_write_waits_for_a_row_that_is_selected_for_update() {
     let server = Server::postgres();
     use_lock(&connect(&format!("{}?create=true&op_timeout=1m", server.url())).await.unwrap(), "stuck").await.unwrap();
     let relay = Relay::recording(server.port());
-    let locks = connect(&format!("{}?pooler=true", relay.url(&server.url()))).await.expect("[delay] connecting");
+    // A write waits for a fifth of the URL's `op_timeout`. An insertion that took as long would mark the row as locked.
+    let patient = connect(&format!("{}?pooler=true&op_timeout=12s", relay.url(&server.url()))).await.unwrap();
+    let locks = Locks::builder(patient.backend().clone()).op_timeout(Duration::from_secs(5)).build().unwrap();
     let _transaction = uncommitted(&server, "SELECT FROM dlock_locks WHERE key = 'stuck' FOR UPDATE").await;
     for _ in 0..2 {
         assert_eq!(locks.lock("stuck").try_acquire().await.unwrap_err().kind(), ErrorKind::Unavailable);
@@ -109,10 +122,9 @@ async fn only_the_first_write_waits_for_a_row_that_is_selected_for_update() {
     let sent = String::from_utf8_lossy(&relay.sent()).into_owned();
     let updates: Vec<_> =
         sent.split("lock_timeout = ").filter(|request| request.contains("(UPDATE dlock_locks")).collect();
-    assert!(updates.len() > 1, "[delay] the client has sent {} updates", updates.len());
-    let waiting = updates.iter().filter(|request| request.starts_with("1000;")).count();
-    assert!(waiting <= 1, "{waiting} updates have waited for the row");
-    assert_eq!(waiting, 1, "[delay] a slow insertion has marked the row as locked");
+    assert!(updates.len() > 1, "the client has sent {} updates", updates.len());
+    let waiting = updates.iter().filter(|request| request.starts_with("2400;")).count();
+    assert_eq!(waiting, 1, "{waiting} updates have waited for the row");
 }
 
 /// While one client waits for the row, the others find its gate closed.

@@ -139,7 +139,8 @@ async fn writes_that_hang_leave_a_connection_to_renewals() {
             let hangs = || server.sql(hanging).parse::<u32>().unwrap() >= number.min(4);
             tokio::task::block_in_place(|| dlock_fixtures::wait_until("the write hangs", TTL, hangs));
         }
-        lease.renew(backend.clock().now() + Duration::from_secs(3)).await.expect("[delay] the renewal");
+        lease.renew(backend.clock().now() + TTL).await.unwrap();
+        assert!(writes.try_join_next().is_none(), "the renewal has waited for the end of a write");
     }
 }
 
@@ -214,7 +215,7 @@ async fn a_dead_connection_costs_no_lease() {
     let stopped = Pid::from_raw(pooled.lines().next().unwrap().parse().unwrap()).unwrap();
     kill_process(stopped, Signal::STOP).unwrap();
     for _ in 0..3 {
-        tokio::time::timeout(TTL, all_renewed(&guards)).await.expect("[delay] all leases are renewed in time");
+        tokio::time::timeout(TTL, all_renewed(&guards)).await.expect("each lease is renewed before it ends");
     }
     kill_process(stopped, Signal::CONT).unwrap();
 }

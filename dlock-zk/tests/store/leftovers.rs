@@ -61,13 +61,10 @@ async fn unneeded_node_is_deleted_within_a_ttl() {
     let clock = Clock::system();
     let began = Clock::system().now();
     eventually("only the held lock has a node", async || nodes(&raw).await.len() == 1).await;
-    assert!(
-        clock.now().since(began) < 2 * ttl.get() + Duration::from_secs(2),
-        "[delay] {:?}",
-        clock.now().since(began)
-    );
+    let took = clock.now().since(began);
     assert!(lease.deadline().at() > clock.now());
     assert_eq!(session_ids(&backend).len(), 1);
+    assert!(took < 2 * ttl.get() + Duration::from_secs(2), "[delay] {took:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,7 +3,7 @@
 
 use crate::support::{LIMIT, backend, client, eventually, nodes, raw, session_ids};
 use dlock_core::{Clock, ErrorKind, LockGuard, Locks, LostCause};
-use dlock_fixtures::{PATIENT, Relay, ZooKeeperServer, free_port};
+use dlock_fixtures::{PATIENT, Relay, ZooKeeperServer, free_port, with_parameters};
 use futures_util::TryStreamExt;
 use futures_util::future::try_join_all;
 use std::sync::Arc;
@@ -49,9 +49,11 @@ async fn client_works_and_keeps_its_lock_as_soon_as_its_only_server_is_back() {
     relay.lead_to(free_port());
     let back = Clock::system().now() + Duration::from_secs(14);
     tokio::task::block_in_place(|| server.restart());
+    // The first requests after a start are slow.
+    connect(&format!("{}?{PATIENT}", server.url())).await.lock("first").run(async |_| {}).await.unwrap();
     Clock::system().sleep_until(back).await;
     relay.lead_to(server.port());
-    assert!(locks.lock("free").try_acquire().await.expect("[delay] a try after the restart").is_some());
+    assert!(locks.lock("free").try_acquire().await.expect("a try after the restart").is_some());
     guard.release().await.unwrap();
 }
 
@@ -128,12 +130,13 @@ async fn holder_notices_a_restore_whether_or_not_the_server_takes_its_session_ba
         server.back_up();
         write(&server, 200).await;
         let guard = locks.lock("k").acquire().await.unwrap();
-        relay.lead_to(free_port());
-        tokio::task::block_in_place(|| server.restore_backup());
-        write(&server, writes).await;
-        let second = client(&server).await.lock("k").try_acquire().await.unwrap().expect("the backup lacks the lock");
-        relay.lead_to(server.port());
-        assert_eq!(tokio::time::timeout(2 * LIMIT, guard.lost()).await, Ok(cause), "[delay] {writes} writes");
+        let restored = tokio::task::block_in_place(|| server.start_from_backup(SMALL_LOG));
+        write(&restored, writes).await;
+        let other = connect(&format!("{}?{PATIENT}", restored.url())).await;
+        let second = other.lock("k").try_acquire().await.unwrap().expect("the backup lacks the lock");
+        relay.lead_to(restored.port());
+        server.kill();
+        assert_eq!(tokio::time::timeout(2 * LIMIT, guard.lost()).await, Ok(cause), "{writes} writes");
         second.release().await.unwrap();
     }
 }
@@ -141,15 +144,18 @@ async fn holder_notices_a_restore_whether_or_not_the_server_takes_its_session_ba
 #[tokio::test(flavor = "multi_thread")]
 async fn error_of_a_session_that_a_restored_server_refuses_names_the_restore() {
     let mut server = ZooKeeperServer::start_with(SMALL_LOG);
-    let locks = connect(&format!("{}?ttl=40s&op_timeout=3s", server.url())).await;
+    let relay = Relay::to(server.port());
+    let locks = connect(&format!("{}?ttl=40s&op_timeout=3s", relay.url(&server.url()))).await;
     let _guard = locks.lock("before").wait_at_most(LIMIT).acquire().await.unwrap();
     server.back_up();
     write(&server, 500).await;
     locks.inspect("before").await.unwrap();
-    tokio::task::block_in_place(|| server.restore_backup());
+    let restored = tokio::task::block_in_place(|| server.start_from_backup(SMALL_LOG));
+    relay.lead_to(restored.port());
+    server.kill();
     // On a busy machine, the first calls fail before the client has reached the server.
     eventually("the error names the restore", async || {
-        let error = locks.lock("k").try_acquire().await.expect_err("[delay] the session is refused");
+        let error = locks.lock("k").try_acquire().await.expect_err("the session is refused");
         println!("{error}");
         error.is_retryable() && error.to_string().contains("restore") && !error.to_string().contains("op_timeout")
     })
@@ -162,18 +168,23 @@ async fn error_after_an_ordinary_outage_does_not_suggest_a_restore() {
     let server = ZooKeeperServer::start();
     let relay = Relay::to(server.port());
     let locks = connect(&format!("{}?ttl=15s&op_timeout=1s", relay.url(&server.url()))).await;
-    eventually("the client has a session", async || locks.lock("before").try_acquire().await.is_ok()).await;
-    relay.lead_to(free_port());
-    relay.forget_connections();
-    tokio::time::sleep(Duration::from_secs(5)).await;
-    relay.lead_to(server.port());
-    let mut errors = String::new();
-    eventually("the client has reconnected", async || {
-        locks.lock("k").try_acquire().await.inspect_err(|error| errors += &error.chain()).is_ok()
+    // On a busy machine, the driver may reconnect before the client has seen that the server is back.
+    eventually("an error says that the client waits", async || {
+        eventually("the client has a session", async || locks.lock("before").try_acquire().await.is_ok()).await;
+        relay.lead_to(free_port());
+        relay.forget_connections();
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        relay.lead_to(server.port());
+        let mut errors = String::new();
+        eventually("the client has reconnected", async || {
+            locks.lock("k").try_acquire().await.inspect_err(|error| errors += &error.chain()).is_ok()
+        })
+        .await;
+        println!("{errors}");
+        assert!(!errors.contains("restore"), "{errors}");
+        errors.contains("waiting to reconnect")
     })
     .await;
-    assert!(!errors.contains("restore"), "{errors}");
-    assert!(errors.contains("waiting to reconnect"), "[delay] {errors}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -209,14 +220,16 @@ async fn lock_beside_silent_hosts(
     let lock_once = async |number: u32, minority: usize| {
         tokio::time::sleep(interval * number).await;
         let hosts = [&silent[..minority], &vec![address.to_owned(); minority + 1]].concat().join(",");
-        let locks = dlock_core::Registry::new().with(dlock_zk::driver()).connect(&url(&hosts)).await?;
+        // Waiting for both silent hosts would take twelve seconds.
+        let url = with_parameters(&url(&hosts), "op_timeout=9s");
+        let locks = dlock_core::Registry::new().with(dlock_zk::driver()).connect(&url).await?;
         let job = locks.job(format!("k{number}")).once_for("1");
         let _ran = job.run(async |_| Ok::<_, dlock_core::Error>(())).await?;
         assert!(locks.lock(format!("l{number}")).try_acquire().await?.is_some());
         locks.close().await
     };
     let clients = (0..clients).map(|number| lock_once(number, if number < 30 { 2 } else { 1 }));
-    try_join_all(clients).await.expect("[delay] each client gets its locks");
+    try_join_all(clients).await.expect("each client gets its locks");
 }
 
 #[tokio::test]

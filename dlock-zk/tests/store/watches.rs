@@ -42,7 +42,7 @@ async fn locks_beyond_the_single_watches_are_polled_in_batches() {
     blocker.release().await.unwrap();
     assert_eq!(timeout(LIMIT, broken.lost()).await.unwrap(), LostCause::Revoked);
     // Without any event, a waiter would read its queue after 30 s.
-    let _next = timeout(LIMIT / 2, waiter).await.expect("[delay] the waiter notices the release").unwrap().unwrap();
+    let _next = timeout(LIMIT / 2, waiter).await.expect("the waiter notices the release").unwrap().unwrap();
     assert!(guards.iter().all(|guard| guard.is_valid()));
     assert_eq!(warned(), 1);
     locks.close().await.unwrap();

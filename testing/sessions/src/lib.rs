@@ -62,10 +62,11 @@ pub async fn lock_is_free_within_a_ttl_after_max_hold(locks: &Locks, other: &Loc
     assert_eq!(guard.lost().await, LostCause::MaxHold);
     let lost = clock.now();
     let next = other.lock("k").wait_at_most(Duration::from_secs(30)).acquire().await.unwrap();
-    assert!(clock.now().since(lost) < ttl + Duration::from_secs(2), "[delay] {:?}", clock.now().since(lost));
+    let took = clock.now().since(lost);
     assert!(other_guard.is_valid() && !guard.is_valid() && next.is_valid());
     assert_eq!(guard.release().await.unwrap_err().lost_cause(), Some(LostCause::MaxHold));
     assert!(next.is_valid(), "a late release took the lock from its next holder");
+    assert!(took < ttl + Duration::from_secs(2), "[delay] {took:?}");
 }
 
 /// `wipe` restarts the server without its data, while `one` holds a lock and `two` waits for it.
