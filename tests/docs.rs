@@ -61,7 +61,8 @@ fn ci_runs_the_checks_and_the_test_command_of_the_readme() {
     let read = |file| read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).expect("text");
     let readme = read("README.md");
     let command = readme.lines().find(|line| line.starts_with("cargo test")).expect("a test command");
-    for command in [command, "cargo xtask verify"] {
+    // The option changes only what happens after a failure.
+    for command in [&format!("{command} --no-fail-fast"), "cargo xtask verify"] {
         assert!(read(".ci/run").lines().any(|line| line == command), ".ci/run lacks the line {command:?}");
     }
 }

@@ -27,7 +27,7 @@ jobs:
       matrix:
         include:
           - name: tests without servers
-            arguments: test
+            arguments: test --no-fail-fast
           - name: checks
             arguments: xtask verify --full
           - name: tests

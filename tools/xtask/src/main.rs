@@ -2,6 +2,10 @@
 
 #[cfg(feature = "bench")]
 mod bench;
+mod checks;
+#[cfg(test)]
+#[cfg(target_os = "linux")]
+mod ci_script;
 mod compat;
 mod dist;
 mod faults;
@@ -67,6 +71,8 @@ enum Task {
         #[arg(long)]
         full: bool,
     },
+    /// Run only the quickest checks of `verify`: width, links, format and spelling
+    Text,
     /// Run only the slowest check of `verify`: clippy
     Lint,
     /// Add the library to scratch services that have their own database driver and TLS
@@ -75,7 +81,7 @@ enum Task {
     MinimumRust,
     /// Compile each published package with the oldest versions of its dependencies that it allows
     LowerBounds(lower_bounds::LowerBounds),
-    /// Find dead links and dead anchors in the Markdown pages, and check the length of the guides
+    /// Find dead links and links from the manual to internal pages, and check the length of the guides
     Pages {
         /// Also check the pages that `cargo doc` has written
         #[arg(long)]
@@ -119,6 +125,7 @@ fn main() -> ExitCode {
         Task::ReleasedApi(options) => released_api::released_api(&options),
         Task::Fuzz(options) => fuzz::fuzz(&options),
         Task::Verify { full } => verify::verify(full),
+        Task::Text => verify::text(),
         Task::Lint => verify::lint(),
         Task::Services(options) => services::services(&options),
         Task::Dist(options) => dist::dist(&options),

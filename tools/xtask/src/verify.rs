@@ -1,5 +1,6 @@
 //! `cargo xtask verify`: runs all checks that need no server.
 
+use crate::checks::{Check, run_all};
 use crate::install::{conda_tool, provide_all};
 use crate::minimum_rust::check_dependencies;
 use crate::package::{package, published, target_folder};
@@ -24,38 +25,50 @@ const WINDOWS: &str = "x86_64-pc-windows-gnu";
 const NO_PROVIDER: &str =
     "sql-no-provider,redis-tls-no-provider,etcd-no-provider,zk-tls-no-provider,dynamo-no-provider";
 
-/// Runs the checks. If `full` is `true`, also runs those that take minutes. One of them starts Redis and PostgreSQL.
-pub(crate) fn verify(full: bool) -> TaskResult {
-    provide_all(&["protoc"])?;
-    run(&mut cargo(&["fmt", "--all", "--check"]))?;
-    width::check()?;
-    check_spelling()?;
-    pages::check()?;
-    check_dependencies()?;
-    check_drivers()?;
-    check_tls_libraries()?;
-    check_licences_and_advisories()?;
-    lint()?;
-    readme(true)?;
-    if !full {
-        return Ok(());
-    }
-    check_rustdoc()?;
-    run(Command::new("rustup").args(["target", "add", MACOS, WINDOWS]).current_dir(root()))?;
-    check_features()?;
-    check_windows()?;
+/// These checks compile nothing. Those that need no other tool come first.
+const OF_TEXT: &[Check] = &[
+    ("width", width::check),
+    ("links and lengths of the pages", pages::check),
+    ("format", || run(&mut cargo(&["fmt", "--all", "--check"]))),
+    ("spelling", check_spelling),
+];
+
+const OF_CODE: &[Check] = &[
+    ("protoc", || provide_all(&["protoc"])),
+    ("Rust versions of the dependencies", check_dependencies),
+    ("drivers", check_drivers),
+    ("TLS libraries", check_tls_libraries),
+    ("licences", || deny(&["check", "bans", "licenses", "sources"])),
+    ("advisories", check_advisories),
+    ("lints and the released API", lint),
+    ("generated tables", || readme(true)),
+];
+
+/// These checks take minutes. The last one starts Redis and PostgreSQL.
+const OF_FULL: &[Check] = &[
+    ("rustdoc", check_rustdoc),
+    ("other platforms", || run(Command::new("rustup").args(["target", "add", MACOS, WINDOWS]).current_dir(root()))),
+    ("each feature alone, on macOS", check_features),
+    ("Windows", check_windows),
     // The workspace always has a crypto provider, so no other check compiles this code.
-    clippy(&["--package", "dlocks", "--features", NO_PROVIDER])?;
-    package(false)?;
-    services(&Services { resolve_only: false })
+    ("features without a crypto provider", || clippy(&["--package", "dlocks", "--features", NO_PROVIDER])),
+    ("packages", || package(false)),
+    ("scratch services", || services(&Services { resolve_only: false })),
+];
+
+pub(crate) fn verify(full: bool) -> TaskResult {
+    run_all(&[OF_TEXT, OF_CODE, if full { OF_FULL } else { &[] }].concat())
+}
+
+pub(crate) fn text() -> TaskResult {
+    run_all(OF_TEXT)
 }
 
 /// Runs clippy on the workspace. It builds in a folder of its own, so that it blocks no other cargo command.
 pub(crate) fn lint() -> TaskResult {
     let folder = target_folder()?.join("lints");
-    let mut clippy =
-        cargo(&["clippy", "--quiet", "--workspace", "--all-targets", "--all-features", "--", "-D", "warnings"]);
-    run(clippy.env("CARGO_TARGET_DIR", &folder))
+    let mut clippy = cargo(&["clippy", "--quiet", "--keep-going", "--workspace", "--all-targets", "--all-features"]);
+    run(clippy.args(["--", "-D", "warnings"]).env("CARGO_TARGET_DIR", &folder))
 }
 
 /// Runs rustdoc on the workspace, and checks its pages.
@@ -124,15 +137,16 @@ fn compile_for(target: &str, command: &mut Command) {
     command.args(["--target", target]).env("SDKROOT", "/");
 }
 
-/// Checks the licences, versions and sources of all dependencies. Also checks for known vulnerabilities.
+/// Runs cargo-deny on all dependencies.
+fn deny(arguments: &[&str]) -> TaskResult {
+    run(Command::new(conda_tool("cargo-deny")?).current_dir(root()).arg("--all-features").args(arguments))
+}
+
+/// Checks the dependencies for known vulnerabilities.
 ///
 /// If the advisory database can't be downloaded, the check fails on GitHub Actions. Elsewhere, it only prints a
 /// warning.
-fn check_licences_and_advisories() -> TaskResult {
-    let program = conda_tool("cargo-deny")?;
-    let deny =
-        |arguments: &[&str]| run(Command::new(&program).current_dir(root()).arg("--all-features").args(arguments));
-    deny(&["check", "bans", "licenses", "sources"])?;
+fn check_advisories() -> TaskResult {
     if let Err(why) = deny(&["fetch", "db"]) {
         if std::env::var_os("GITHUB_ACTIONS").is_some() {
             return Err(format!("the database of known vulnerabilities can't be downloaded: {why}"));

@@ -195,7 +195,7 @@ impl Runner {
             Some(status) if status.success() => None,
             Some(_) if !failed_tests.is_empty() => Some(failed_tests.join(", ")),
             Some(status) if status.code().is_some() && !log.not_run.is_empty() => None,
-            Some(status) => Some(status.to_string()),
+            Some(status) => Some([vec![status.to_string()], failed_in_python(&text)].concat().join(", ")),
         };
         let was_only_late =
             failure.is_some() && status.is_some_and(|status| status.code().is_some()) && log.has_only_delays();
@@ -214,6 +214,13 @@ impl Runner {
         println!("{mark:7}{:48}{counts} {:5.0} s, load {load:3.0}", job.name, took.as_secs_f64());
         Ok(Some(Try { failure, was_only_late, log, file: file.clone(), took, cpu_time }))
     }
+}
+
+/// Returns the tests that pytest lists as failed, and the failed checks of `bindings/python/check`.
+fn failed_in_python(output: &str) -> Vec<String> {
+    let lines = output.lines().filter_map(|line| line.strip_prefix("FAILED ").or(line.strip_prefix("ERROR ")));
+    let names = lines.filter_map(|line| line.split(" - ").next());
+    names.filter(|name| name.starts_with("tests/") || name.starts_with("check: ")).map(str::to_owned).collect()
 }
 
 /// The CPU time of all child processes that have ended and were waited for, from Linux's `/proc`.
@@ -312,6 +319,12 @@ mod tests {
         let failure = |script| run(script, true, LIMIT).0.first.failure;
         assert_eq!(failure("echo running 2 tests").as_deref(), Some("exited before its tests ended"));
         assert_eq!(failure("echo running 1 test; echo 'test result: ok. 1 passed'"), None);
+    }
+
+    #[test]
+    fn failed_python_tests_are_named() {
+        let script = "echo 'FAILED tests/a.py::b - assert 1'; echo 'ERROR no test'; echo 'FAILED check: c'; exit 1";
+        assert_eq!(run(script, false, LIMIT).0.first.failure.unwrap(), "exit status: 1, tests/a.py::b, check: c");
     }
 
     #[test]
