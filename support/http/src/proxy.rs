@@ -2,7 +2,7 @@
 
 use dlock_core::{Error, Result};
 use http::Uri;
-use hyper_util::client::proxy::matcher::{Intercept, Matcher};
+use hyper_util::client::proxy::matcher::{Builder, Intercept, Matcher};
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ impl Proxy {
 
     /// In `NO_PROXY`, Go also accepts `*.domain`, a port, and `*` for addresses.
     fn like_go(https: &str, http: &str, no_proxy: &str) -> Self {
-        let matcher = |skipped: &str| Arc::new(Matcher::builder().https(https).http(http).no(skipped).build());
+        let matcher = |skipped: &str| Arc::new(build(Matcher::builder().https(https).http(http).no(skipped)));
         let mut hosts = Vec::new();
         let mut skipped_ports = Vec::new();
         for entry in no_proxy.split(',').map(str::trim) {
@@ -59,7 +59,7 @@ impl Proxy {
     /// # Errors
     /// [`InvalidConfig`](dlock_core::ErrorKind::InvalidConfig) if `url` is not the URL of a proxy.
     pub fn from_url(what: &str, url: &str) -> Result<Self> {
-        let matcher = Matcher::builder().all(url.trim()).build();
+        let matcher = build(Matcher::builder().all(url.trim()));
         let proxy = matcher.intercept(&Uri::from_static("https://server.invalid"));
         if !proxy.is_some_and(|proxy| matches!(proxy.uri().scheme_str(), Some("http" | "https" | "socks5" | "socks5h")))
         {
@@ -88,6 +88,11 @@ impl fmt::Debug for Proxy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Proxy").finish_non_exhaustive()
     }
+}
+
+#[allow(deprecated, reason = "its new name `build_lossy` needs hyper-util 0.1.23, and we support older versions")]
+fn build(matcher: Builder) -> Matcher {
+    matcher.build()
 }
 
 fn address_of(host: &str) -> Option<IpAddr> {
