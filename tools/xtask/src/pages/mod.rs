@@ -22,6 +22,7 @@ pub(crate) fn check() -> TaskResult {
     for readme in readmes {
         problems.extend(markdown::links_to_files(&readme)?);
     }
+    problems.extend(markdown::links_to_internals(&root())?);
     problems.extend(words::excess(&root())?);
     report(&problems)
 }
