@@ -24,8 +24,12 @@ use tokio::sync::oneshot;
 const MOST_CALLS: usize = 100;
 /// Fewer calls are not worth a request of their own.
 const FEWEST_IN_A_HALF: usize = 8;
-/// `WAIT` may take this share of `op_timeout`. A call may wait for an earlier `WAIT`, for its own, and for one more
-/// before its undo.
+/// The timeout of `WAIT` is `op_timeout` divided by this number. `WAIT` blocks its connection, so three of them can
+/// delay one call, and together they must fit into `op_timeout`:
+///
+/// 1. the `WAIT` of an earlier request,
+/// 2. the call's own `WAIT`,
+/// 3. if the call must be undone, the `WAIT` of a request that is ahead of the undo.
 const WAIT_SHARE: u32 = 5;
 
 /// How long a renewal waits for others. The timer thread starts them one by one, so they are seldom ready to run at the
