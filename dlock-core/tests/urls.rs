@@ -3,6 +3,9 @@
 
 #[path = "../src/simulation/events.rs"]
 mod events;
+#[path = "../src/simulation/seeds.rs"]
+#[allow(dead_code, unreachable_pub)]
+mod seeds;
 
 use dlock_core::backend::input::{MAX_FILE_SIZE, read_file, read_secret};
 use dlock_core::backend::{Driver, Parameter, PathKind, Property, StoreTable};
@@ -437,7 +440,7 @@ async fn no_message_shows_a_secret_from_a_url() {
     let surroundings = ["{}", "{}", "{}", "{} ", "{}\n", "\"{}\"", "'{}", "URL={}", "psql {}", "jdbc:{}"];
     let schemes = ["redis", "rediss", "valkey", "postgres", "mysql", "nats", "etcd", "zk", "ftp", "http"];
     let registry = Registry::new().with(driver());
-    let mut random = StdRng::seed_from_u64(42);
+    let mut random = StdRng::seed_from_u64(seeds::seed_or(42));
     let mut leaks = Vec::new();
     let is_full = std::env::var_os("DLOCK_TEST_FULL").is_some_and(|full| full == "1");
     let urls = if is_full { 100_000 } else { 15_000 };
@@ -458,7 +461,7 @@ async fn no_message_shows_a_secret_from_a_url() {
 fn no_message_shows_a_secret_from_a_file() {
     let pieces = ["-----BEGIN ", "-----END ", "-----", "PRIVATE KEY", "CERTIFICATE", "\n", "\\n", " ", "=", "\u{feff}"];
     let file = tempfile::NamedTempFile::new().unwrap();
-    let mut random = StdRng::seed_from_u64(42);
+    let mut random = StdRng::seed_from_u64(seeds::seed_or(42));
     for _ in 0..5_000 {
         let mut parts = ["-----BEGIN ", "PRIVATE KEY", "-----", "\n", MARKER, "\n", "-----END ", "PRIVATE KEY-----"];
         for _ in 0..random.random_range(0..4) {

@@ -13,6 +13,7 @@ mod stale_password;
 mod standbys;
 mod worker;
 
+use dlock_fixtures::seeds::{seed_or, seeds};
 use dlock_fixtures::{PATIENT, Store, is_full, with_parameters};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -67,7 +68,7 @@ fn transfers_lose_nothing(url: &str) {
     let accounts: Vec<_> = (0..10).map(|number| folder.path().join(number.to_string())).collect();
     accounts.iter().for_each(|account| std::fs::write(account, "1000").unwrap());
     let mut workers = workers(url, 16);
-    for (seed, worker) in workers.iter_mut().enumerate() {
+    for (seed, worker) in (seed_or(0)..).zip(&mut workers) {
         worker.send(&format!("transfers {seed} {} {}", if is_full() { 50 } else { 5 }, folder.path().display()));
     }
     workers.iter().for_each(|worker| assert_eq!(worker.answer(), "ok"));
@@ -130,7 +131,7 @@ fn one_scope_of_each_cycle_gets_the_error() {
     on_each_store(|url| {
         let mut workers = workers(url, 4);
         let mut slowest = 0;
-        for seed in 0..if is_full() { 5 } else { 1 } {
+        for seed in seeds(if is_full() { 5 } else { 1 }) {
             let mut random = StdRng::seed_from_u64(seed);
             let rings: Vec<_> = (0..10).map(|_| random.random_range(2..=5)).collect();
             for ring in wait_in_rings(&mut workers, &rings, seed, None) {
@@ -149,7 +150,7 @@ fn long_waits_without_a_cycle_get_no_error() {
     let url = with_parameters(&url, PATIENT);
     let locks = dlocks::blocking::connect(&url).unwrap();
     let mut workers = workers(&url, 4);
-    for seed in 0..if is_full() { 5 } else { 1 } {
+    for seed in seeds(if is_full() { 5 } else { 1 }) {
         let chains = vec![4; if is_full() { 100 } else { 10 }];
         let ends = locks.all((0..chains.len()).map(|chain| format!("end/{chain}"))).acquire().unwrap();
         let ends = std::cell::Cell::new(Some(ends));

@@ -1,5 +1,6 @@
 //! The random numbers of a run. The library draws its ids and pauses from them too.
 
+use crate::time::backoff::draw_pauses_from;
 use rand::distr::{Distribution, StandardUniform};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -12,6 +13,7 @@ thread_local! {
 
 pub(super) fn set_seed(seed: u64) {
     GENERATOR.set(Some(SmallRng::seed_from_u64(seed)));
+    draw_pauses_from(|| seeded().unwrap_or_else(rand::random));
 }
 
 pub(super) fn with_seed<T>(seed: u64, run: impl FnOnce() -> T) -> T {

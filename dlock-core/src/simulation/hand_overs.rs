@@ -7,8 +7,8 @@ use super::chance::{below, one_in, pick, up_to, with_seed};
 use super::hosts::{Host, Hosts};
 use super::network::{Delays, Link};
 use super::notes::Notes;
+use super::seeds::{seeds, variable};
 use super::sessions::{Server, Sessions};
-use super::variable;
 use crate::session::{QueueEntry, SessionBackend};
 use crate::{Attempt, BoxFuture, Clock, HolderId, LockBackend, LockKey, Request, Ttl, locked};
 use std::collections::BTreeSet;
@@ -152,7 +152,7 @@ fn run(seed: u64, ignores_own_entry: bool) -> (usize, usize) {
                 hosts.shut_down();
                 return (out_of_turn, locked(&server).hand_overs.proofs);
             }
-            assert!(host.clock.now() < limit, "seed {seed}: a waiter is never served");
+            assert!(host.clock.now() < limit, "a waiter is never served");
             hosts.advance();
         }
     })
@@ -160,15 +160,14 @@ fn run(seed: u64, ignores_own_entry: bool) -> (usize, usize) {
 
 #[test]
 fn only_the_first_entry_gets_the_lock() {
-    let first = variable("FIRST").unwrap_or(0);
     let mut all_proofs = 0;
-    for seed in first..first + variable("SEEDS").unwrap_or(100) {
+    for seed in seeds(variable("SEEDS").unwrap_or(100)) {
         let (out_of_turn, proofs) = run(seed, false);
-        assert_eq!(out_of_turn, 0, "seed {seed}");
+        assert_eq!(out_of_turn, 0, "an entry got the lock out of turn");
         all_proofs += proofs;
     }
     println!("{all_proofs} hand-overs were proved");
-    assert!(all_proofs > 0);
+    assert!(all_proofs > 0 || variable("SEED").is_some());
 }
 
 #[test]

@@ -18,7 +18,7 @@
 //! | `audit` | compares that with what the stores contain, at every moment |
 //! | `progress` | checks that the clients renew, take and leave their locks in time |
 //! | `network`, `records`, `sessions`, `notes` | the two stores, and the requests to them |
-//! | `chance`, `events` | the seeded random numbers, and what the library logs |
+//! | `seeds`, `chance`, `events` | which seeds run, their random numbers, and what the library logs |
 //!
 //! `DLOCK_SIMULATION_SEED=7` repeats one run, and prints its steps. `DLOCK_SIMULATION_SEEDS` sets how many seeds to
 //! try, and `DLOCK_SIMULATION_SECONDS` for how long. Each search begins at seed 0, or at `DLOCK_SIMULATION_FIRST`. It
@@ -51,6 +51,8 @@ mod rules;
 mod schedules;
 mod scopes;
 mod search;
+#[allow(dead_code, unreachable_pub, reason = "other test programs include this file")]
+pub(crate) mod seeds;
 mod sessions;
 mod settings;
 mod shared_writes;
@@ -62,12 +64,8 @@ mod world;
 pub(crate) use chance::{is_running, seeded};
 
 use search::Search;
+use seeds::{seeds, variable};
 use std::time::Duration;
-
-fn variable(name: &str) -> Option<u64> {
-    let value = std::env::var(format!("DLOCK_SIMULATION_{name}")).ok()?;
-    Some(value.parse().unwrap_or_else(|_| panic!("DLOCK_SIMULATION_{name} is not a number")))
-}
 
 #[test]
 fn clients_keep_their_promises() {
@@ -92,7 +90,7 @@ fn clients_keep_their_promises() {
 
 #[test]
 fn seed_repeats_its_steps() {
-    for seed in 0..8 {
-        assert_eq!(world::run(seed).steps, world::run(seed).steps, "seed {seed}");
+    for seed in seeds(8) {
+        assert_eq!(world::run(seed).steps, world::run(seed).steps);
     }
 }

@@ -2,6 +2,7 @@
 
 use super::model::History;
 use super::rules::{Rule, SITUATIONS};
+use super::seeds::CurrentSeed;
 use super::world;
 use crate::locked;
 use std::collections::BTreeMap;
@@ -56,6 +57,7 @@ impl Search {
         };
         let search = || {
             while let Some(seed) = next_seed() {
+                let _current = CurrentSeed(seed);
                 let history = world::run(seed);
                 locked(&findings).add(seed, history);
             }

@@ -1,9 +1,20 @@
 //! The pauses between retries of a failed request.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 const FIRST_PAUSE: Duration = Duration::from_millis(10);
 pub(crate) const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+
+thread_local! {
+    /// Returns a number from 0 to 1.
+    static RANDOM_SHARE: Cell<fn() -> f64> = const { Cell::new(rand::random) };
+}
+
+/// Makes this thread draw its pauses from `share`, which returns numbers from 0 to 1. A test can then repeat them.
+pub fn draw_pauses_from(share: fn() -> f64) {
+    RANDOM_SHARE.set(share);
+}
 
 /// The pauses between retries, which double from 10 ms up to 1 s. Each pause is shortened by a random amount, so that
 /// clients do not all retry at the same time.
@@ -24,9 +35,7 @@ pub(crate) fn doubled(times: u32) -> Duration {
 
 /// Shortens a pause by up to a half, at random.
 pub(crate) fn jitter(pause: Duration) -> Duration {
-    let share: f64 = rand::random();
-    #[cfg(test)]
-    let share = crate::simulation::seeded().unwrap_or(share);
+    let share = RANDOM_SHARE.get()();
     pause.mul_f64(0.5 + share / 2.0)
 }
 

@@ -50,6 +50,8 @@ fn escaped(text: &str) -> String {
 }
 
 proptest! {
+    #![proptest_config(crate::seeded_config())]
+
     #[test]
     fn an_encoded_record_can_be_decoded(record in record()) {
         let text = record.encode();

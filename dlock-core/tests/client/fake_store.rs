@@ -1,6 +1,8 @@
 //! [`FakeStore`]: a memory store behind a simulated network. It counts requests, delays them, and lets them fail.
 
+use crate::seeds::random_below;
 use async_trait::async_trait;
+use dlock_core::__private::draw_pauses_from;
 use dlock_core::backend::record::gate::Gates;
 use dlock_core::backend::record::{
     Change, ClockReading, MAX_QUEUE, Record, RecordBackend, RecordStore, Snapshot, StoreTime, SwapOutcome,
@@ -155,14 +157,17 @@ impl FakeStore {
 
     /// Serves the requests of one instant in a random order. In a fixed order, busy clients can fall into an exact
     /// cycle, in which the same client loses every race.
+    ///
+    /// The order and the clients' pauses follow from a seed, which a failed test prints.
     pub(crate) fn shuffle_requests(&self) {
+        draw_pauses_from(|| random_below(1_000_000) as f64 / 1e6);
         self.state.lock().unwrap().shuffles_requests = true;
     }
 
     /// Brings a request to the store.
     async fn travel(&self, time: Duration) {
         let shuffles = self.state.lock().unwrap().shuffles_requests;
-        for _ in 0..if shuffles { rand::random_range(0..8) } else { 0 } {
+        for _ in 0..if shuffles { random_below(8) } else { 0 } {
             tokio::task::yield_now().await;
         }
         self.clock().sleep(time).await;

@@ -27,5 +27,14 @@ mod record_properties;
 #[allow(unreachable_pub)]
 mod refusals;
 mod runtimes;
+#[path = "../../src/simulation/seeds.rs"]
+#[allow(dead_code, unreachable_pub)]
+mod seeds;
 mod stopwatch;
 mod unpolled;
+
+/// Makes proptest use the seed that a failed test prints, instead of a file of earlier failures.
+fn seeded_config() -> proptest::test_runner::Config {
+    let rng_seed = proptest::test_runner::RngSeed::Fixed(seeds::random_seed());
+    proptest::test_runner::Config { rng_seed, failure_persistence: None, ..Default::default() }
+}

@@ -243,7 +243,7 @@ fn cases() -> u32 {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: cases(), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: cases(), ..crate::seeded_config() })]
 
     #[test]
     fn holders_exclude_each_other_and_tokens_grow(

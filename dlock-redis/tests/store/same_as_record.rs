@@ -10,7 +10,7 @@ use dlock_core::{Clock, ErrorKind, HolderId, LockKey, Mode, Result, Ttl};
 use dlock_fixtures::{RedisServer, RedisService};
 use dlock_redis::RedisBackend;
 use proptest::prelude::*;
-use proptest::test_runner::{Config, TestRunner};
+use proptest::test_runner::{Config, RngSeed, TestRunner};
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
@@ -244,11 +244,16 @@ fn the_answers_are_the_same_under_lua_5_4() {
     compare_answers(&service.url(), if dlock_fixtures::is_full() { 100 } else { 5 });
 }
 
+fn runner(cases: u32) -> TestRunner {
+    let rng_seed = RngSeed::Fixed(dlock_fixtures::seeds::random_seed());
+    TestRunner::new(Config { cases, rng_seed, failure_persistence: None, ..Config::default() })
+}
+
 fn compare_answers(url: &str, cases: u32) {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let redis = runtime.block_on(async { RedisBackend::connect(&url.parse().unwrap()).await.unwrap() });
     let case = (prop::collection::vec(0..4_usize, SLOTS), any::<bool>(), prop::collection::vec(op(), 1..40));
-    let mut runner = TestRunner::new(Config { cases, failure_persistence: None, ..Config::default() });
+    let mut runner = runner(cases);
     let ran = runner.run(&case, |(modes, alike, ops)| {
         // With a random mode for each request, most requests would be refused. So in about half of the test cases, all
         // requests have the same mode.
@@ -318,7 +323,7 @@ fn waiters_get_the_lock_in_the_same_order_after_a_crash() {
     let server = RedisServer::start();
     let redis = runtime.block_on(async { RedisBackend::connect(&server.url().parse().unwrap()).await.unwrap() });
     let any = prop_oneof![prop::collection::vec(0..2_usize, 2..6), (2..6_usize).prop_map(|many| vec![2; many])];
-    let mut runner = TestRunner::new(Config { cases: 24, failure_persistence: None, ..Config::default() });
+    let mut runner = runner(24);
     let ran = runner.run(&any, |modes| {
         runtime.block_on(async {
             let orders = tokio::join!(order(Arc::new(Memory::new()), &modes), order(Arc::new(redis.clone()), &modes));

@@ -4,6 +4,7 @@ use crate::common::{Server, connect};
 use dlock_core::fence::Gate;
 use dlock_core::{Effect, Error, ErrorKind, FencingToken, Held};
 use dlock_fixtures::PausedHolder;
+use dlock_fixtures::seeds::random_below;
 use dlock_sql::SqlDatabase;
 use dlock_sql::fence::{self, Fence};
 use sqlx::pool::PoolOptions;
@@ -153,9 +154,9 @@ async fn fence_decides_as_a_gate_does<DB: SqlDatabase>(server: &Server, pool: &P
     let long = "x".repeat(254);
     let mut gates = [format!("{long}a"), format!("{long}b"), r"é'\; $1 ?".to_owned()].map(|name| (name, Gate::new()));
     for step in 0..300_u64 {
-        let (resource, gate) = &mut gates[rand::random_range(0..3)];
-        let token = FencingToken(step / 12 + rand::random_range(0..4));
-        let is_shared = rand::random_bool(0.6);
+        let (resource, gate) = &mut gates[usize::try_from(random_below(3)).unwrap()];
+        let token = FencingToken(step / 12 + random_below(4));
+        let is_shared = random_below(10) < 6;
         let mut transaction = pool.begin().await.unwrap();
         let outcome = match is_shared {
             true => fence::admit_shared(&mut transaction, resource, token).await,

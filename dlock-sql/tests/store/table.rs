@@ -4,6 +4,7 @@
 use crate::common::{Server, connect};
 use dlock_core::backend::{LockBackend, Wake};
 use dlock_core::{Clock, ErrorKind, Locks, Registry};
+use dlock_fixtures::seeds::random_below;
 use dlock_sql::{MySqlBackend, MySqlStore, PostgresBackend, PostgresStore, SqlOptions};
 use std::time::Duration;
 
@@ -239,7 +240,7 @@ async fn cancelled_acquisitions_leave_nothing_behind(server: Server) {
     let mut cancelled = 0;
     for round in 0..1_000_u64 {
         let holder = if round % 2 == 0 { two.lock("k").try_acquire().await.unwrap() } else { None };
-        let moment = clock.now() + Duration::from_micros(rand::random_range(0..3_000));
+        let moment = clock.now() + Duration::from_micros(random_below(3_000));
         let acquired = clock.timeout_at(moment, one.lock("k").acquire()).await;
         cancelled += usize::from(acquired.is_none());
         drop(acquired);

@@ -4,6 +4,7 @@
 use crate::support::{LIMIT, client, raw};
 use dlock_core::Clock;
 use dlock_fixtures::ZooKeeperServer;
+use dlock_fixtures::seeds::random_below;
 use std::time::Duration;
 use zookeeper_client::Client;
 
@@ -66,7 +67,7 @@ async fn waiter_that_gives_up_during_a_hand_over_leaves_the_lock_to_others() {
     for round in 0..300_u64 {
         let guard = one.lock("k").acquire().await.unwrap();
         let waiting = two.lock("k").acquire();
-        let limit = clock.now() + Duration::from_micros(1_000 + rand::random_range(0..micros));
+        let limit = clock.now() + Duration::from_micros(1_000 + random_below(micros));
         let released = async {
             clock.sleep(Duration::from_micros(1_000 + round)).await;
             guard.release().await.unwrap();

@@ -5,6 +5,7 @@ use crate::support::{LIMIT, backend, client, eventually, nodes, raw};
 use dlock_core::backend::{Attempt, LockBackend, Request};
 use dlock_core::{ErrorKind, LockKey, Mode};
 use dlock_fixtures::ZooKeeperServer;
+use dlock_fixtures::seeds::random_below;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -68,11 +69,11 @@ async fn no_permit_stays_unused_while_waiters_come_and_give_up() {
         tasks.spawn(async move {
             let mut served = 0;
             for _ in 0..12 {
-                let limit = if gives_up { Duration::from_millis(rand::random_range(0..40)) } else { LIMIT };
+                let limit = if gives_up { Duration::from_millis(random_below(40)) } else { LIMIT };
                 match lock.clone().wait_at_most(limit).acquire().await {
                     Ok(guard) => {
                         assert!(holders.fetch_add(1, Ordering::SeqCst) < 3, "four clients have a permit");
-                        tokio::time::sleep(Duration::from_micros(rand::random_range(0..3_000))).await;
+                        tokio::time::sleep(Duration::from_micros(random_below(3_000))).await;
                         holders.fetch_sub(1, Ordering::SeqCst);
                         guard.release().await.unwrap();
                         served += 1;

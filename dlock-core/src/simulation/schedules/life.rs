@@ -8,7 +8,7 @@ use crate::internal::{self, End};
 use crate::jobs::crontab::{LineOptions, crontab_line};
 use crate::memory::Memory;
 use crate::simulation::chance::{below, one_in, pick, with_seed};
-use crate::simulation::variable;
+use crate::simulation::seeds::{seeds, variable};
 use crate::types::ledger::{Millis, millis_at, time_at};
 use crate::{Clock, Held, Job, Locks, SpawnedJob, locked};
 use std::collections::BTreeMap;
@@ -392,11 +392,10 @@ impl Life {
 
 #[test]
 fn schedules_keep_their_promises() {
-    let first = variable("SEED").or(variable("FIRST")).unwrap_or(0);
     let count = if variable("SEED").is_some() { 1 } else { variable("SEEDS").unwrap_or(DEFAULT_SEEDS) };
     let mut met = BTreeMap::<_, u64>::new();
     let mut failed = Vec::new();
-    for seed in first..first + count {
+    for seed in seeds(count) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
         let live = async {
             let mut life = Life::new();
@@ -415,7 +414,7 @@ fn schedules_keep_their_promises() {
         }
     }
     println!("{met:#?}");
-    assert!(failed.is_empty(), "DLOCK_SIMULATION_SEED repeats one of the seeds {failed:?}");
+    assert!(failed.is_empty(), "the seeds {failed:?} fail; DLOCK_SIMULATION_SEED={} repeats the first", failed[0]);
     for rare in
         ["alarm", "canary", "removal", "rollback", "retry after the last attempt", "start for a time before the change"]
     {

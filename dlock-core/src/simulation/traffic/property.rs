@@ -3,15 +3,18 @@
 //! bounds: see "The price" in FLOW.md.
 //!
 //! `DLOCK_SIMULATION_WORKLOADS` sets how many workloads to draw. With `--nocapture`, the test shows
-//! each workload that the limiter has harmed.
+//! each workload that the limiter has harmed. The bounds hold for the sum of the workloads. If the sum exceeds one, the
+//! test prints the seed of the workload that exceeds it most, and `DLOCK_SIMULATION_SEED` runs that workload alone.
 
 use super::callers::{Callers, Ended, Keys, Pace, Patience};
 use super::remote::{Paused, Route};
 use super::{SECOND, millis, simulate};
 use crate::LocksBuilder;
 use crate::simulation::chance::{below, one_in, pick, up_to, with_seed};
-use crate::simulation::variable;
+use crate::simulation::seeds::{seeds, variable};
 use futures_util::future::join_all;
+use std::collections::BTreeMap;
+use std::fmt;
 use std::iter::repeat;
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -200,7 +203,7 @@ fn neighbours(name: impl Fn(&str) -> String, answer_time: Duration) -> Callers {
 }
 
 /// The sums over some clients. Each pair has the limiter's figure, and then that of the fixed window.
-#[derive(Debug, Default)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Tally {
     calls: usize,
     failed: [usize; 2],
@@ -208,18 +211,53 @@ struct Tally {
 }
 
 impl Tally {
+    fn add(&mut self, other: Self) {
+        self.calls += other.calls;
+        self.failed = [self.failed[0] + other.failed[0], self.failed[1] + other.failed[1]];
+        self.lost = [self.lost[0] + other.lost[0], self.lost[1] + other.lost[1]];
+    }
+
+    /// The failed calls and the lost locks beyond their bounds.
+    fn excess(&self, per_mille: usize) -> usize {
+        let allowed = self.failed[1] + self.calls * per_mille / 1_000;
+        self.failed[0].saturating_sub(allowed) + self.lost[0].saturating_sub(self.lost[1])
+    }
+}
+
+/// The tally of each seed.
+#[derive(Default)]
+struct Tallies(BTreeMap<u64, Tally>);
+
+impl Tallies {
+    fn add(&mut self, seed: u64, tally: Tally) {
+        self.0.entry(seed).or_default().add(tally);
+    }
+
+    fn sum(&self) -> Tally {
+        let mut sum = Tally::default();
+        self.0.values().for_each(|tally| sum.add(*tally));
+        sum
+    }
+
     fn assert_harm_within(&self, per_mille: usize) {
-        assert!(self.failed[0] <= self.failed[1] + self.calls * per_mille / 1_000, "{self:?}");
-        assert!(self.lost[0] <= self.lost[1], "{self:?}");
+        let Some((seed, worst)) = self.0.iter().max_by_key(|(_, tally)| tally.excess(per_mille)) else { return };
+        let sum = self.sum();
+        assert!(sum.excess(per_mille) == 0, "{sum:?}; DLOCK_SIMULATION_SEED={seed} repeats the worst part, {worst:?}");
+    }
+}
+
+impl fmt::Debug for Tallies {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.sum().fmt(f)
     }
 }
 
 #[derive(Debug, Default)]
 struct Search {
     workloads: u64,
-    all: Tally,
+    all: Tallies,
     /// The clients that take no key which another client used last.
-    without_used_keys: Tally,
+    without_used_keys: Tallies,
 }
 
 impl Search {
@@ -235,14 +273,10 @@ impl Search {
             if (failed_anyway + lost_anyway) * 10 >= calls.max(1) {
                 continue;
             }
-            let add_to = |tally: &mut Tally| {
-                tally.calls += calls;
-                tally.failed = [tally.failed[0] + failed, tally.failed[1] + failed_anyway];
-                tally.lost = [tally.lost[0] + lost, tally.lost[1] + lost_anyway];
-            };
-            add_to(&mut self.all);
+            let tally = Tally { calls, failed: [failed, failed_anyway], lost: [lost, lost_anyway] };
+            self.all.add(seed, tally);
             if client.healthy.iter().all(|callers| callers.keys != Keys::Used) {
-                add_to(&mut self.without_used_keys);
+                self.without_used_keys.add(seed, tally);
             }
             if failed > failed_anyway + calls / 20 || lost > lost_anyway {
                 is_harmed = true;
@@ -261,15 +295,14 @@ impl Search {
 
 #[test]
 fn limiter_fails_at_most_31_more_of_1000_calls_than_a_fixed_window() {
-    let first = variable("FIRST").unwrap_or(0);
     let workloads = variable("WORKLOADS").unwrap_or(DEFAULT_WORKLOADS);
     let began = Instant::now();
     let mut search = Search::default();
-    for seed in first..first + workloads {
+    for seed in seeds(workloads) {
         search.add(seed);
     }
     println!("{search:?} in {:.0?}", began.elapsed());
-    assert!(search.all.calls > 0);
+    assert!(search.all.sum().calls > 0 || variable("SEED").is_some());
     search.all.assert_harm_within(31);
     search.without_used_keys.assert_harm_within(14);
 }

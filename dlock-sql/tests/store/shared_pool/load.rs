@@ -1,4 +1,4 @@
-//! A seeded load. `DLOCK_SERVICE_SECONDS` sets its duration, and `DLOCK_SERVICE_SEED` repeats the handlers' choices.
+//! A seeded load. `DLOCK_SERVICE_SECONDS` sets its duration, and `DLOCK_SIMULATION_SEED` repeats the handlers' choices.
 
 use super::{Database, all_connections, cancel_after, client, pool_of};
 use crate::common::Server;
@@ -121,8 +121,7 @@ fn variable(name: &str) -> Option<u64> {
 }
 
 async fn serve<DB: Database>(server: &Server, url: &str) {
-    let seed = variable("DLOCK_SERVICE_SEED").unwrap_or_else(rand::random);
-    println!("DLOCK_SERVICE_SEED={seed}");
+    let seed = dlock_fixtures::seeds::random_seed();
     server.sql("CREATE SCHEMA tenant; CREATE TABLE writes (id bigint PRIMARY KEY, is_open int)");
     server.sql("CREATE INDEX open_writes ON writes (is_open)");
     let pool = pool_of::<DB>(url, 8);
