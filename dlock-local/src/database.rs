@@ -93,17 +93,17 @@ impl Database {
         self.has_written.swap(false, Ordering::Relaxed)
     }
 
-    /// Tries to empty the log if it is too long. Returns `false` if there was nothing to do.
+    /// Tries to shorten the log if it is too long. Returns `false` if there was nothing to do.
     pub(crate) fn shorten_log(&self, occasion: Occasion) -> bool {
         let mut log = locked(&self.log);
-        if !log.should_be_emptied(occasion, Clock::system().now()) {
+        if !log.check(occasion, Clock::system().now()) {
             return false;
         }
-        let empty = |connection: &mut Connection| {
-            log.empty(connection, occasion);
+        let shorten = |connection: &mut Connection| {
+            log.shorten(connection, occasion);
             Ok(())
         };
-        self.run(empty).is_ok()
+        self.run(shorten).is_ok()
     }
 
     fn check_identity(&self) -> Result<()> {

@@ -2,16 +2,21 @@
 //!
 //! SQLite starts its log over only after a checkpoint that has copied all of it. Its own checkpoints let other
 //! processes write meanwhile, so under a steady load they never reach the end.
+//!
+//! The log keeps its first [`USUAL_LENGTH`] bytes, because a full disk may not return a block that was freed.
 
 use crate::{busy, schema};
 use dlock_core::{Clock, Moment};
 use rusqlite::Connection;
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// SQLite starts its log over just below this length, unless something prevents that.
-const USUAL_LENGTH: u64 = 4 << 20;
-/// From this length on, emptying the log is worth a short pause of the other writers.
+/// SQLite starts its log over just below this length, unless something prevents that. It is also the
+/// `journal_size_limit`: the first write after a restart cuts a longer log to this length.
+pub(crate) const USUAL_LENGTH: u64 = 4 << 20;
+/// From this length on, restarting the log is worth a short pause of the other writers.
 const LONG: u64 = 2 * USUAL_LENGTH;
 /// No load makes the log this long unless a process blocks the checkpoints.
 const SUSPICIOUS: u64 = 16 * USUAL_LENGTH;
@@ -20,7 +25,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(1);
 /// How long a checkpoint waits for other processes. Writers can't write while it waits for a reader.
 const WAIT: Duration = Duration::from_millis(50);
 /// After a failed attempt, a process pauses this many times as long as the attempt took. So it spends at most a tenth
-/// of its time on a log that can't be emptied.
+/// of its time on a log that can't be shortened.
 const BACKOFF: u32 = 9;
 
 /// When a process looks at the log.
@@ -30,6 +35,15 @@ pub(crate) enum Occasion {
     Write,
     /// The process has stopped writing, or closes the file.
     Rest,
+}
+
+impl Occasion {
+    fn longest_log(self) -> u64 {
+        match self {
+            Self::Write => LONG,
+            Self::Rest => USUAL_LENGTH,
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -49,19 +63,21 @@ impl Log {
         self.path.metadata().map_or(0, |log| log.len())
     }
 
-    pub(crate) fn should_be_emptied(&mut self, occasion: Occasion, now: Moment) -> bool {
-        match occasion {
-            Occasion::Rest => self.length() > USUAL_LENGTH,
-            Occasion::Write if now < self.check_at => false,
-            Occasion::Write => {
-                self.check_at = now + CHECK_INTERVAL;
-                self.length() > LONG
-            }
+    /// Returns whether the log should be shortened. Reserves its space again if another program has truncated it.
+    pub(crate) fn check(&mut self, occasion: Occasion, now: Moment) -> bool {
+        if occasion == Occasion::Write && now < self.check_at {
+            return false;
         }
+        self.check_at = now + CHECK_INTERVAL;
+        let Ok(log) = self.path.metadata() else { return false };
+        if lacks_reserve(&log) {
+            schema::reserve_space_of_log(&self.path);
+        }
+        log.len() > occasion.longest_log()
     }
 
-    /// Tries to empty the log. A failure harms no call, because the log only stays as it is.
-    pub(crate) fn empty(&mut self, connection: &Connection, occasion: Occasion) {
+    /// Tries to shorten the log. A failure harms no call, because the log only stays as it is.
+    pub(crate) fn shorten(&mut self, connection: &Connection, occasion: Occasion) {
         let clock = Clock::system();
         let began = clock.now();
         if began < self.retry_at {
@@ -71,10 +87,13 @@ impl Log {
         // therefore fails for each reader that began before that write. So the writers don't wait for the same snapshot
         // again and again. Without such a write, the snapshot may be of any age, so don't wait at all.
         let wait = if occasion == Occasion::Write { WAIT } else { Duration::ZERO };
-        if checkpoint(connection, "PASSIVE", Duration::ZERO) && checkpoint(connection, "TRUNCATE", wait) {
-            schema::reserve_space_of_log(&self.path);
-            self.has_warned = false;
-            return;
+        if checkpoint(connection, "PASSIVE", Duration::ZERO) && checkpoint(connection, "RESTART", wait) {
+            // If another process writes first, its write cuts the log, unless it is an older client.
+            busy::wait_until(Moment::MIN);
+            if schema::touch(connection).is_err() || self.length() <= occasion.longest_log() {
+                self.has_warned = false;
+                return;
+            }
         }
         let ended = clock.now();
         self.retry_at = ended + ended.since(began) * BACKOFF;
@@ -87,6 +106,10 @@ impl Log {
             );
         }
     }
+}
+
+fn lacks_reserve(log: &Metadata) -> bool {
+    log.len().max(log.blocks() * 512) < schema::RESERVED_SPACE
 }
 
 /// Returns whether the checkpoint has copied the whole log, and has done what its mode adds to that.
@@ -115,7 +138,7 @@ mod tests {
     fn waits(path: &Path, occasion: Occasion) -> bool {
         let mut connection = schema::open(path).unwrap();
         connection.busy_handler(Some(note_waits)).unwrap();
-        Log::of(path).empty(&connection, occasion);
+        Log::of(path).shorten(&connection, occasion);
         HAS_WAITED.take()
     }
 
@@ -124,11 +147,11 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let mut log = Log::of(&folder.path().join("locks.db"));
         let start = Clock::system().now();
-        assert!(!log.should_be_emptied(Occasion::Write, start));
+        assert!(!log.check(Occasion::Write, start));
         std::fs::File::create(&log.path).unwrap().set_len(LONG + 1).unwrap();
-        assert!(!log.should_be_emptied(Occasion::Write, start + CHECK_INTERVAL / 2));
-        assert!(log.should_be_emptied(Occasion::Rest, start + CHECK_INTERVAL / 2));
-        assert!(log.should_be_emptied(Occasion::Write, start + CHECK_INTERVAL));
+        assert!(!log.check(Occasion::Write, start + CHECK_INTERVAL / 2));
+        assert!(log.check(Occasion::Write, start + CHECK_INTERVAL));
+        assert!(log.check(Occasion::Rest, start + CHECK_INTERVAL));
     }
 
     #[test]
@@ -148,10 +171,10 @@ mod tests {
             write();
             assert!(!waits(path, Occasion::Write) && !waits(path, Occasion::Rest));
         }
-        assert!(Log::of(path).length() > 0);
+        std::fs::File::options().write(true).open(schema::log_of(path)).unwrap().set_len(LONG).unwrap();
         drop(reader);
         assert!(!waits(path, Occasion::Rest));
-        assert_eq!(Log::of(path).length(), 0);
+        assert_eq!(Log::of(path).length(), USUAL_LENGTH);
         assert_eq!(writer.query_row("SELECT last_token FROM removed", [], |row| row.get(0)), Ok(21));
     }
 }

@@ -1,7 +1,7 @@
 //! Opens the SQLite file, creates it if it is missing, and checks it.
 
-use crate::busy;
 use crate::error::JobResult;
+use crate::{busy, log};
 use dlock_core::{Clock, Error, ErrorKind};
 use rusqlite::{Connection, ErrorCode, OpenFlags, TransactionBehavior};
 use rustix::fs::{Access, AtFlags, CWD, accessat};
@@ -20,9 +20,9 @@ const FORMAT: i64 = 1;
 /// How long this process waits for another process that is creating the file.
 pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The disk space that is reserved for the lock file. The same amount is reserved for its write-ahead log. Locks can
+/// The disk space that a new lock file has for rows. The same amount is reserved for its write-ahead log. Locks can
 /// therefore be renewed and released even if the disk is full.
-const RESERVED_SPACE: u64 = 64 * 1024;
+pub(crate) const RESERVED_SPACE: u64 = 64 * 1024;
 
 pub(crate) fn open(path: &Path) -> JobResult<Connection> {
     // Ignore errors, because the file may already exist. SQLite reports all other problems.
@@ -64,13 +64,19 @@ const AS_EFFECTIVE_USER: AtFlags = AtFlags::empty();
 fn with_log(connection: Connection, path: &Path) -> JobResult<Connection> {
     // A checkpoint moves notes out of the log, so on macOS it must also empty the disk's cache.
     connection.execute_batch("PRAGMA synchronous = normal; PRAGMA checkpoint_fullfsync = on")?;
+    connection.pragma_update_and_check(None, "journal_size_limit", log::USUAL_LENGTH.cast_signed(), |_| Ok(()))?;
     // This read makes SQLite create the log.
     connection.query_row("SELECT count(*) FROM removed", [], |_| Ok(()))?;
     reserve_space_of_log(&log_of(path));
     Ok(connection)
 }
 
-/// A log that was just created or emptied has no reserved space.
+/// Writes a page to the log, and changes nothing.
+pub(crate) fn touch(connection: &Connection) -> rusqlite::Result<()> {
+    connection.pragma_update(None, "application_id", APPLICATION_ID)
+}
+
+/// A log that was just created or truncated has no reserved space.
 pub(crate) fn reserve_space_of_log(log: &Path) {
     // Closing a file releases all of this process's locks on it. This is harmless here, because SQLite does not lock
     // the write-ahead log.
@@ -93,7 +99,6 @@ fn reserve_space(file: &File) {
 /// An existing file must not be opened here, because closing it would release SQLite's file locks.
 fn create(path: &Path) -> io::Result<()> {
     let file = File::options().write(true).create_new(true).mode(0o622).open(path)?;
-    reserve_space(&file);
     let mode = file.metadata()?.permissions().mode();
     file.set_permissions(Permissions::from_mode(mode | (mode & 0o022) << 1))
 }
@@ -106,6 +111,17 @@ pub(crate) fn create_tables(connection: &Connection) -> rusqlite::Result<()> {
              CREATE TABLE removed (last_token INTEGER NOT NULL) STRICT;
              INSERT INTO removed VALUES (0);"
     ))
+}
+
+/// Gives a new file free pages. Space beyond the file's end would not last, because each checkpoint truncates the file.
+fn add_free_pages(connection: &Connection) -> rusqlite::Result<()> {
+    // Without `secure_delete`, SQLite would not write the pages, and the file would have a hole.
+    let set_secure_delete = |is_on: bool| connection.pragma_update_and_check(None, "secure_delete", is_on, |_| Ok(()));
+    set_secure_delete(true)?;
+    connection.execute_batch(&format!(
+        "INSERT INTO locks VALUES ('', 0, hex(zeroblob({RESERVED_SPACE} / 2))); DELETE FROM locks"
+    ))?;
+    set_secure_delete(false)
 }
 
 /// Returns `false` for an empty file, and fails for any other file that this version can't use.
@@ -139,6 +155,7 @@ fn prepare(connection: &mut Connection, path: &Path) -> JobResult<()> {
         let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
         if !has_tables(&transaction, path)? {
             create_tables(&transaction)?;
+            add_free_pages(&transaction)?;
         }
         transaction.commit()?;
     }

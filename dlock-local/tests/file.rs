@@ -2,6 +2,8 @@
 #![allow(clippy::unwrap_used)]
 
 mod forks;
+#[cfg(target_os = "linux")]
+mod full_disk;
 mod log;
 
 use dlock_core::backend::LockBackend;

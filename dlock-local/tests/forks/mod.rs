@@ -18,17 +18,18 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 
 pub(crate) const LIMIT: Duration = Duration::from_secs(120);
+pub(crate) const FOLDER_IN_CHILD: &str = "DLOCK_TEST_FOLDER_IN_CHILD";
 const HOUR: Duration = Duration::from_secs(3_600);
 
 /// Runs a test in a process of its own, because a mutex that another test holds would block the children.
 pub(crate) fn alone(test: impl FnOnce(&Path)) {
-    if let Some(folder) = std::env::var_os("DLOCK_TEST_FOLDER_IN_CHILD") {
+    if let Some(folder) = std::env::var_os(FOLDER_IN_CHILD) {
         return test(&Path::new(&folder).join("locks.db"));
     }
     let folder = tempfile::tempdir().unwrap();
     let mut command = std::process::Command::new(std::env::current_exe().unwrap());
     command.args(["--nocapture", "--exact", std::thread::current().name().unwrap()]);
-    assert!(command.env("DLOCK_TEST_FOLDER_IN_CHILD", folder.path()).status().unwrap().success());
+    assert!(command.env(FOLDER_IN_CHILD, folder.path()).status().unwrap().success());
     assert!(folder.path().join("locks.db").exists(), "the test has not run");
 }
 

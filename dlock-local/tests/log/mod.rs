@@ -5,13 +5,12 @@ use dlock_core::Locks;
 use dlock_fixtures::{is_full, pause_process, wait_until, warnings};
 use rusqlite::Connection;
 use std::fs::Metadata;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
 const USUAL_LENGTH: u64 = 4 << 20;
 
-fn log(path: &Path) -> Metadata {
+pub(crate) fn log(path: &Path) -> Metadata {
     path.with_extension("db-wal").metadata().unwrap()
 }
 
@@ -25,14 +24,14 @@ fn lengthen_log(path: &Path, megabytes: u32) {
     assert!(log(path).len() > u64::from(megabytes) << 20);
 }
 
-fn hold_snapshot(path: &Path) -> Connection {
+pub(crate) fn hold_snapshot(path: &Path) -> Connection {
     let reader = Connection::open(path).unwrap();
     reader.execute_batch("BEGIN").unwrap();
     reader.query_row("SELECT count(*) FROM locks", [], |_| Ok(())).unwrap();
     reader
 }
 
-async fn hold_new_keys(locks: &Locks, count: u32, hold: Duration) {
+pub(crate) async fn hold_new_keys(locks: &Locks, count: u32, hold: Duration) {
     for number in 0..count {
         let guard = locks.lock(format!("{}/{number}", std::process::id())).acquire().await.unwrap();
         std::thread::sleep(hold);
@@ -40,7 +39,7 @@ async fn hold_new_keys(locks: &Locks, count: u32, hold: Duration) {
     }
 }
 
-fn wait_until_short(path: &Path) {
+pub(crate) fn wait_until_short(path: &Path) {
     wait_until("the log is short", LIMIT, || log(path).len() <= USUAL_LENGTH);
 }
 
@@ -81,14 +80,15 @@ fn log_stays_small_with_sixteen_busy_workers_and_shrinks_afterwards() {
 }
 
 #[test]
-fn long_log_is_emptied_after_a_fork_and_keeps_its_reserved_space() {
+fn long_log_is_shortened_after_a_fork_and_keeps_its_usual_space() {
     alone(|path| {
         let main = runtime();
         let locks = main.block_on(patient(path));
         lengthen_log(path, 9);
         assert!(Child::fork(|| ()).succeeds());
         let held = main.block_on(locks.lock("held").acquire()).unwrap();
-        wait_until("the log is empty, and has space", LIMIT, || log(path).len() == 0 && log(path).blocks() >= 128);
+        wait_until_short(path);
+        assert_eq!(log(path).len(), USUAL_LENGTH);
         let is_held = || runtime().block_on(async { patient(path).await.inspect("held").await }).unwrap().is_held();
         assert!(Child::fork(|| assert!(is_held())).succeeds());
         main.block_on(held.release()).unwrap();
