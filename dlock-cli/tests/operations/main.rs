@@ -21,6 +21,7 @@ mod jobs;
 mod manners;
 mod mixes;
 mod move_command;
+mod move_permissions;
 mod nesting;
 mod pipelines;
 #[cfg(feature = "exporter")]

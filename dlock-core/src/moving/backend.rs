@@ -4,6 +4,7 @@ use super::acquisition::{Halfway, PairAcquisition};
 use super::adopted::AdoptedLease;
 use super::half::Half;
 use super::pair::{Pair, Side, both, both_changed};
+use super::permissions::Access;
 use super::view::merge;
 use crate::backend::{InspectFields, NoteStore, Parked, TokenSurvives, TtlRange, Wake};
 use crate::types::note::MOVE_KEYS;
@@ -51,7 +52,8 @@ pub(super) async fn check_different(old: &Side, new: &Side, op_timeout: Duration
     let request = request.with_ttl(crate::Ttl::new(crate::Ttl::DEFAULT.get().min(old.backend.capabilities().ttl.max))?);
     // A user who may only read takes no locks, and needs no check.
     let Ok(Attempt::Acquired(lease)) = old.backend.try_acquire(&request).await else { return Ok(()) };
-    let seen = new.inspect(request.key(), clock.now() + op_timeout).await;
+    let seen = new.on_own_keys(Access::Read, new.backend.inspect(request.key()));
+    let seen = new.read(clock.now() + op_timeout, seen).await;
     let _ = lease.release(clock.now() + op_timeout).await;
     if seen?.holders.iter().any(|holder| holder.id == lease.holder()) {
         return Err(Error::invalid_config("both URLs of the move lead to the same locks; name two different stores"));

@@ -22,6 +22,7 @@ mod left_behind;
 mod notes;
 pub(crate) mod offset;
 mod pair;
+mod permissions;
 pub(crate) mod plan;
 mod switches;
 mod view;

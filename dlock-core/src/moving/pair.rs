@@ -1,10 +1,12 @@
 //! [`Pair`]: the two stores of a move, and whether the switch was made.
 
+use super::permissions::{Access, explain};
 use super::switches::{Mark, Switches};
 use crate::flow::outage_log::OutageLog;
 use crate::types::location::Location;
 use crate::types::note::MOVE_KEYS;
 use crate::{Clock, Effect, Error, HolderInfo, LockBackend, LockInfo, LockKey, Moment, Result};
+use futures_util::TryFutureExt;
 use futures_util::future::join;
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -98,6 +100,15 @@ impl Side {
     pub(super) async fn inspect(&self, key: &LockKey, answer_by: Moment) -> Result<LockInfo> {
         self.read(answer_by, self.backend.inspect(key)).await
     }
+
+    /// Wraps a request for the keys under [`MOVE_KEYS`].
+    pub(super) fn on_own_keys<T>(
+        &self,
+        access: Access,
+        request: impl Future<Output = Result<T>>,
+    ) -> impl Future<Output = Result<T>> {
+        request.map_err(move |error| explain(error, self.backend.name(), access))
+    }
 }
 
 impl Pair {
@@ -134,8 +145,9 @@ impl Pair {
 
     /// Finds the switch in one store: as a note, or as the lock that earlier releases write.
     pub(super) async fn mark_in(&self, side: &Side, answer_by: Moment) -> Result<Option<Mark>> {
-        let (lock, note) =
-            join(side.inspect(&self.switch_key, answer_by), side.read(answer_by, Switches::read(&*side.backend))).await;
+        let lock = side.on_own_keys(Access::Read, side.backend.inspect(&self.switch_key));
+        let note = side.on_own_keys(Access::Read, Switches::read(&*side.backend));
+        let (lock, note) = join(side.read(answer_by, lock), side.read(answer_by, note)).await;
         let of_lock =
             lock.as_ref().ok().and_then(switch_in).map(|holder| Mark { token: holder.token, since: holder.since });
         let of_note = note.as_ref().ok().and_then(|(switches, _)| switches.mark([self.old_offset, self.boundary]));

@@ -2,6 +2,7 @@
 
 use super::backend::{MovingBackend, check_different, own_request};
 use super::pair::{Pair, SWITCH_LABEL, Side, both, switch_in};
+use super::permissions::Access;
 use super::switches::{Mark, StoredSwitch, Switches};
 use crate::types::note::MOVE_KEYS;
 use crate::{
@@ -73,6 +74,7 @@ impl StoreMove {
     /// # Errors
     /// - [`InvalidConfig`](ErrorKind::InvalidConfig): the URLs lead to the same locks or have different prefixes, or
     ///   the offset is too small.
+    /// - [`Unauthorized`](ErrorKind::Unauthorized): a store's user may not write the keys under `dlock-move/`.
     /// - The errors of [`Registry::connect_with`]. They say which store has failed.
     pub async fn prepare(registry: &Registry, old: &StoreUrl, new: &StoreUrl) -> Result<Self> {
         StoreUrl::check_move(old, new)?;
@@ -198,7 +200,8 @@ impl StoreMove {
             };
             let offsets = [pair.old_offset, pair.boundary];
             let stored = StoredSwitch { offsets, is_new, prefix: prefix.map(str::to_owned), mark };
-            let added = side.read(pair.read_by(), Switches::add(&*side.backend, stored)).await;
+            let add = side.on_own_keys(Access::Write, Switches::add(&*side.backend, stored));
+            let added = side.read(pair.read_by(), add).await;
             added.map_err(|error| error.with_effect(Effect::Unknown).during("make the switch", None))?;
         }
         Ok(switch)
@@ -265,7 +268,7 @@ async fn next_token(side: &Side, op_timeout: Duration) -> Result<FencingToken> {
         };
         lease.release(side.backend.clock().now() + op_timeout).await.map(|_| lease.last_token())
     };
-    side.call(token).await.map_err(|error| error.during("take a lock", None))
+    side.call(side.on_own_keys(Access::Write, token)).await.map_err(|error| error.during("take a lock", None))
 }
 
 impl MovingBackend {
