@@ -96,7 +96,7 @@ pub(super) fn split_unquoted<'a>(command: &'a str, separators: &str) -> Vec<&'a 
     command.split(is_separator).filter(|word| !word.is_empty()).collect()
 }
 
-/// What tells a user's name from a program's.
+/// The accounts and programs of the machine that reads the crontab.
 #[derive(Debug, Default)]
 pub(crate) struct Machine {
     accounts: Vec<String>,
@@ -111,6 +111,12 @@ impl Machine {
         Self { accounts, path: std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into()) }
     }
 
+    /// Whether a job with these variables finds the program in its `PATH`.
+    pub(super) fn has_program(&self, name: &Path, variables: &Variables) -> bool {
+        let mut folders = std::env::split_paths(variables.get("PATH").unwrap_or(&self.path));
+        folders.any(|folder| is_executable(&folder.join(name)))
+    }
+
     /// The lines of `/etc/crontab` and `/etc/cron.d` name a user before the command.
     pub(super) fn check_user_column(
         &self,
@@ -122,10 +128,7 @@ impl Machine {
         if first.len() > 32 || !first.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c)) {
             return Ok(());
         }
-        let is_program = |word: &str| {
-            let mut folders = std::env::split_paths(variables.get("PATH").unwrap_or(&self.path));
-            SHELL_WORDS.contains(&word) || folders.any(|folder| is_executable(&folder.join(word)))
-        };
+        let is_program = |word: &str| SHELL_WORDS.contains(&word) || self.has_program(Path::new(word), variables);
         let is_account = first == "root" || self.accounts.iter().any(|account| account == first);
         let second = first_word(rest).0;
         let advice = match first {
@@ -168,6 +171,6 @@ fn looks_like_command(first: &str, word: &str) -> bool {
     word.starts_with(['$', '~', '.', '(', '`']) || is_path || is_assignment
 }
 
-fn is_executable(file: &Path) -> bool {
+pub(super) fn is_executable(file: &Path) -> bool {
     file.metadata().is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0)
 }

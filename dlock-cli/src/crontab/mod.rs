@@ -6,6 +6,7 @@ mod command;
 mod options;
 mod pitfalls;
 mod reader;
+mod shell;
 mod times;
 mod variables;
 

@@ -4,7 +4,7 @@ use super::command::{self, Machine};
 use super::options::{self, Heading};
 use super::times::{self, Times};
 use super::variables::{self, Variables};
-use super::{BLANKS, CronJob, KEYS, Remark, pitfalls};
+use super::{BLANKS, CronJob, KEYS, Remark, pitfalls, shell};
 use std::borrow::Cow;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -26,6 +26,7 @@ pub(super) fn read(bytes: &[u8], machine: &Machine) -> Lines {
         lines: Lines::default(),
         variables: Variables::default(),
         above: None,
+        unchecked_shell: None,
         jobs: 0,
         assignments: 0,
     };
@@ -50,6 +51,8 @@ struct Reader<'a> {
     lines: Lines,
     variables: Variables,
     above: Option<Above>,
+    /// The line that has set `SHELL`, until a job uses that shell.
+    unchecked_shell: Option<usize>,
     /// How many lines of each kind have been read.
     jobs: usize,
     assignments: usize,
@@ -96,6 +99,9 @@ impl Reader<'_> {
             }
             variables::check(name, value, self.jobs > 0, warnings)?;
             self.variables.set(name, encode(value));
+            if name == "SHELL" {
+                self.unchecked_shell = Some(line);
+            }
             Ok(())
         } else {
             self.read_job(&text, line, encode, warnings)
@@ -113,6 +119,15 @@ impl Reader<'_> {
             above.disabled_job = Some(line);
         }
         Ok(())
+    }
+
+    /// Only a job's line can check the shell, because `PATH` may follow `SHELL`. The first job checks the default one.
+    fn check_shell(&mut self, job_line: usize) {
+        if let Some(line) = self.unchecked_shell.take().or((self.jobs == 1).then_some(job_line))
+            && let Some(text) = shell::warning(self.machine, &self.variables)
+        {
+            self.lines.warnings.push(Remark { line, text });
+        }
     }
 
     fn read_job(
@@ -142,6 +157,7 @@ impl Reader<'_> {
         }
         let command = command::read(rest.trim_start_matches(BLANKS), warnings)?;
         self.machine.check_user_column(&command, &self.variables, warnings)?;
+        self.check_shell(line);
         let bytes = encode(&command);
         let Heading { name, options } = above.heading;
         let is_shared = !options.is_everywhere && matches!(times, Times::Schedule(_));

@@ -17,13 +17,19 @@ pub(super) fn explain(program: &OsStr, error: &io::Error) -> String {
             "its name ends with a carriage return; convert the calling script's Windows line ends (CRLF) with dos2unix"
                 .to_owned()
         }
+        // `dlock cron` and `dlock run -c` start this program.
+        (io::ErrorKind::NotFound, None) if std::env::var_os("SHELL").is_some_and(|shell| shell == program) => {
+            let remedy = match is_shell_syntax {
+                true => "set SHELL to the shell's full path, without options or a comment",
+                false => "install it, or set SHELL to another shell",
+            };
+            return format!("can't start the shell {:?}: no program has this name; {remedy}", first_word(&name));
+        }
         (io::ErrorKind::NotFound, None) if is_shell_syntax || SHELL_BUILTINS.contains(&&*name) => {
-            // The rest of a command line may contain a password.
-            let first = name.split_inclusive(|c: char| c.is_whitespace() || c == '=').next().unwrap_or_default();
-            let shown = if first.len() < name.len() { format!("{first}…") } else { first.to_owned() };
             return format!(
-                "can't start the command {shown:?}: no program has this name; shell syntax needs a shell, so write \
-                 `dlock run KEY -c '…'` or `-- sh -c '…'`"
+                "can't start the command {:?}: no program has this name; shell syntax needs a shell, so write \
+                 `dlock run KEY -c '…'` or `-- sh -c '…'`",
+                first_word(&name)
             );
         }
         (io::ErrorKind::NotFound, None) if !name.contains('/') && Path::new(program).is_file() => {
@@ -34,6 +40,12 @@ pub(super) fn explain(program: &OsStr, error: &io::Error) -> String {
         _ => error.to_string(),
     };
     format!("can't start the command {name:?}: {cause}")
+}
+
+/// Leaves out the rest of a command line, which may contain a password.
+fn first_word(name: &str) -> String {
+    let first = name.split_inclusive(|c: char| c.is_whitespace() || c == '=').next().unwrap_or_default();
+    if first.len() < name.len() { format!("{first}…") } else { first.to_owned() }
 }
 
 const SHELL_BUILTINS: [&str; 8] = ["cd", "source", ".", "export", "exec", "eval", "for", "if"];

@@ -15,7 +15,7 @@ fn check(crontab: impl AsRef<[u8]>) -> Output {
 
 /// Returns the key, line, place, zone and next time of each job, and the warnings.
 #[track_caller]
-fn accepted(crontab: impl AsRef<[u8]>) -> (Vec<Vec<String>>, String) {
+pub(crate) fn accepted(crontab: impl AsRef<[u8]>) -> (Vec<Vec<String>>, String) {
     let output = check(&crontab);
     assert!(output.status.success(), "{}: {}", crontab.as_ref().escape_ascii(), stderr(&output));
     let table = String::from_utf8_lossy(&output.stdout);

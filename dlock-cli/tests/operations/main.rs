@@ -13,6 +13,7 @@ mod cron_leftovers;
 mod cron_options;
 mod cron_overlap;
 mod cron_retiring;
+mod cron_shell;
 mod crontab;
 #[cfg(feature = "exporter")]
 mod exporter;
