@@ -18,8 +18,9 @@ use std::sync::Arc;
 /// After a failed request, the client reads the files of the password and the certificates again. It reads no
 /// `ETCDCTL_` variables, and uses no HTTP proxy.
 ///
-/// TLS uses ring, unless the program has installed another crypto provider. With the feature `etcd-no-provider` of
-/// `dlocks`, dlock adds none: it installs the one that the program links, because the driver needs that.
+/// TLS needs a crypto provider for rustls. If your program has installed one, dlock uses it, and otherwise uses ring.
+/// To build without ring, enable the feature `etcd-no-provider` of `dlocks`. dlock then installs the provider that your
+/// program links as the default of the process, because the etcd client can only use that default.
 ///
 /// `dlock ls` and `dlock show` need only read permission.
 ///
@@ -29,7 +30,7 @@ use std::sync::Arc;
 /// members in the URL, not both.
 ///
 /// **If the cluster has authentication, list the members.** The proxy sends keep-alives without the client's login, and
-/// etcd 3.6 refuses them, so each lock is lost within its TTL. `dlock doctor` warns.
+/// etcd refuses them since 3.4.42, 3.5.28 and 3.6.9, so each lock is lost within its TTL. `dlock doctor` warns.
 ///
 /// The proxy responds to a keep-alive with the next reply that it gets for the session, even if that reply belongs to
 /// an earlier keep-alive. If replies are held up between the server and the proxy, a holder can overestimate its lease
