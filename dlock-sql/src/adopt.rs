@@ -28,7 +28,7 @@ pub(crate) async fn adopt<DB: Dialect>(
         );
     }
     let mut table = LockTable::new(pool, options, None);
-    let reply = examine(&table).await.map_err(|error| match Obstacle::of(&error) {
+    let reply = examine(&mut table).await.map_err(|error| match Obstacle::of(&error) {
         Some(Obstacle::NoAutocommit) => autocommit_is_off(),
         _ => table.explain(error, Caller::Store),
     })?;
@@ -65,8 +65,8 @@ async fn check_database<DB: Dialect>(table: &LockTable<DB>, current: &str, names
 }
 
 /// Sets the first precondition that the server supports. The reply has the table's schema, unless the user has set one.
-async fn examine<DB: Dialect>(table: &LockTable<DB>) -> sqlx::Result<Reply> {
-    let LockTable { connections, options, .. } = table;
+async fn examine<DB: Dialect>(table: &mut LockTable<DB>) -> sqlx::Result<Reply> {
+    let LockTable { connections, options, .. } = &*table;
     let answer_by = connections.limit(Moment::MAX);
     let sql = if options.table.contains('.') { "SELECT 1".to_owned() } else { DB::find_schema(&options.table) };
     if connections.pool.options().get_max_connections() == 1 && is_in_transaction(table, answer_by).await? {
@@ -74,6 +74,7 @@ async fn examine<DB: Dialect>(table: &LockTable<DB>) -> sqlx::Result<Reply> {
             "the pool's only connection is in a transaction, so the locks become part of it and don't exclude other \
              clients; outside tests, give the locks their own connections"
         );
+        table.joins_transaction = true;
         return table.repeat(&sql, &[], answer_by).await;
     }
     let mut reply = Ok(Reply::default());

@@ -16,6 +16,8 @@ use std::time::Duration;
 pub trait Dialect: Database {
     /// Whether a schema is a database, so that a session can leave the database to which it has connected.
     const SCHEMA_IS_DATABASE: bool;
+    /// Whether creating or changing a table commits the session's transaction.
+    const DDL_COMMITS: bool;
 
     /// Prepares a new connection. `lock_wait` is `None` if the session belongs to a pooler.
     async fn on_connect(_connection: &mut Self::Connection, _lock_wait: Option<Duration>) -> sqlx::Result<()> {

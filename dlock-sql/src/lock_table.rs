@@ -33,6 +33,8 @@ pub struct LockTable<DB: Dialect> {
     /// Whether the client may send `update_many`, which needs MariaDB 10.6 or newer.
     pub(crate) updates_many: AtomicBool,
     pub(crate) note_turns: NoteTurns,
+    /// Whether the statements run in the application's transaction, as in a test.
+    pub(crate) joins_transaction: bool,
 }
 
 impl<DB: Dialect> LockTable<DB> {
@@ -47,6 +49,7 @@ impl<DB: Dialect> LockTable<DB> {
             notifier: WaiterNotifier::default(),
             origin: format!("{:012x}", dlock_core::backend::random_id() >> 16),
             updates_many: AtomicBool::new(true),
+            joins_transaction: false,
         }
     }
 
@@ -54,6 +57,11 @@ impl<DB: Dialect> LockTable<DB> {
     /// that takes one request. Returns the answer to [`Statements::session`].
     pub(crate) async fn check(&self) -> Result<bool> {
         let Self { options, sql, .. } = self;
+        // In PostgreSQL, reading a missing table would abort the transaction. Creating it there would block the
+        // clients of parallel tests until the transaction ends, and MySQL would commit the transaction.
+        if self.joins_transaction {
+            self.find().await?.refuse_setup_in_transaction(&options.table)?;
+        }
         let checks = format!("{}; {}; {}", sql.session, sql.read, sql.schema_version);
         let args = [Arg::Key(b"dlock")];
         let mut reply = match self.repeat(&checks, &args, Moment::MAX).await {
@@ -118,6 +126,9 @@ impl<DB: Dialect> LockTable<DB> {
         let Self { options, sql, .. } = self;
         let before = self.find().await?;
         before.refuse_second_table()?;
+        if self.joins_transaction && DB::DDL_COMMITS {
+            before.refuse_setup_in_transaction(&options.table)?;
+        }
         let statement = match &before.full_name {
             _ if before.version >= VERSION => return Ok(before.version),
             Some(_) if self.name.found_schema.is_some() => sql.migrate.clone(),

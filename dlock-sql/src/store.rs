@@ -86,7 +86,8 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// Cancel-safe.
     ///
     /// # Errors
-    /// The same errors as [`connect`](Self::connect).
+    /// The same errors as [`connect`](Self::connect). If the pool's only connection is in a transaction, the table must
+    /// already exist, even with [`SqlOptions::create`].
     pub async fn from_pool(pool: Pool<DB>, options: SqlOptions) -> Result<Self> {
         Self::open(adopt(pool, options, false).await?).await
     }

@@ -199,6 +199,7 @@ async fn cluster_of(table: &LockTable<MySql>) -> Result<Option<Cluster>> {
 #[async_trait]
 impl Dialect for MySql {
     const SCHEMA_IS_DATABASE: bool = true;
+    const DDL_COMMITS: bool = true;
 
     async fn on_connect(connection: &mut MySqlConnection, lock_wait: Option<Duration>) -> sqlx::Result<()> {
         let limits = lock_wait.map(waits::of_session).unwrap_or_default();

@@ -216,6 +216,7 @@ fn gate_statements(names: &TableName) -> GateStatements {
 #[async_trait]
 impl Dialect for Postgres {
     const SCHEMA_IS_DATABASE: bool = false;
+    const DDL_COMMITS: bool = false;
 
     fn connect_options(target: &Target) -> PgConnectOptions {
         // Poolers reject start-up parameters that they do not recognise, such as `extra_float_digits`.

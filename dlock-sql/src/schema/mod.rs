@@ -42,6 +42,22 @@ impl Found {
         }
     }
 
+    /// Fails if the table must be created or updated, for a client that runs in the application's transaction.
+    pub(crate) fn refuse_setup_in_transaction(&self, table: &str) -> Result<()> {
+        self.refuse_second_table()?;
+        let refusal = |problem: &str| {
+            Error::invalid_config(format!(
+                "the table {table} {problem}, and dlock can't set it up while the pool's only connection is in a \
+                 transaction; run `dlock init`, or connect with create=true, before the transaction begins"
+            ))
+        };
+        match self.version {
+            0 => Err(refusal("is missing").not_set_up()),
+            version if version < VERSION => Err(refusal("has an older schema")),
+            _ => Ok(()),
+        }
+    }
+
     /// Describes the danger if there are two tables already.
     pub(crate) fn second_table(&self) -> Option<String> {
         let (own, other) = self.full_name.as_ref().zip(self.namesake.as_ref())?;

@@ -87,6 +87,35 @@ async fn test_may_wrap_its_only_connection_in_a_transaction<DB: Database>(server
     assert!(runs_job(&connect(&server.url()).await.unwrap(), "wrapped").await);
 }
 
+/// In PostgreSQL, a failed statement would abort the transaction. In MySQL, `CREATE TABLE` would commit it.
+async fn missing_table_leaves_the_transaction_of_a_test_intact<DB: Database>(server: &Server) {
+    server.sql("CREATE TABLE outdated (id bigint)");
+    let pool = pool_of::<DB>(&server.url(), 1);
+    let registry = Registry::new().with(dlock_sql::driver_with(pool.clone()));
+    let url = |parameters: &str| format!("{}://?{parameters}", DB::URL_SCHEMES[0]);
+    let is_intact = async || {
+        let rows = DB::execute(&mut pool.acquire().await.unwrap(), "SELECT count(*) FROM writes").await.unwrap();
+        on_all(&pool, "ROLLBACK").await;
+        rows == [1] && server.sql("SELECT count(*) FROM writes") == "0"
+    };
+    for parameters in ["table=absent&create=true", "table=absent", "table=outdated&create=true"] {
+        on_all(&pool, "BEGIN; INSERT INTO writes VALUES (1)").await;
+        let error = registry.connect(&url(parameters)).await.unwrap_err();
+        assert!(is_intact().await, "{parameters}: {}", error.chain());
+        let text = error.to_string();
+        assert!(text.contains("is in a transaction") && text.contains("run `dlock init`"), "{text}");
+        assert_eq!(error.is_not_set_up(), parameters.contains("absent"), "{text}");
+    }
+    // PostgreSQL can roll a new table back.
+    let absent = url("table=absent&create=true");
+    on_all(&pool, "BEGIN; INSERT INTO writes VALUES (1)").await;
+    assert!(Box::pin(registry.init(&absent.parse().unwrap())).await.is_ok() == DB::IS_POSTGRES && is_intact().await);
+    // This follows the advice.
+    Box::pin(registry.init(&absent.parse().unwrap())).await.unwrap();
+    on_all(&pool, "BEGIN; INSERT INTO writes VALUES (1)").await;
+    assert!(runs_job(&registry.connect(&absent).await.unwrap(), "initialized").await && is_intact().await);
+}
+
 async fn free_lock_needs_no_further_request_and_shows_a_pooler_no_setting<DB: Database>(server: &Server) {
     let relay = Relay::recording(server.port());
     let plain = if DB::IS_POSTGRES { "sslmode=disable" } else { "ssl-mode=disabled" };
@@ -198,6 +227,7 @@ async fn all_cases<DB: Database>(server: &Server) {
     Box::pin(cancelled_begin_erases_no_grant_and_no_run::<DB>(server)).await;
     Box::pin(pool_without_a_usable_connection_names_the_cause::<DB>(server)).await;
     Box::pin(test_may_wrap_its_only_connection_in_a_transaction::<DB>(server)).await;
+    Box::pin(missing_table_leaves_the_transaction_of_a_test_intact::<DB>(server)).await;
     Box::pin(client_keeps_its_table_in_any_schema::<DB>(server)).await;
     Box::pin(init_builds_the_index_outside_transactions::<DB>(server)).await;
 }
