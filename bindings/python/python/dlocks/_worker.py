@@ -19,7 +19,7 @@ from typing import Any, TypeAlias
 from . import _body, _deadlock, _django, _threads
 from ._block import Block, looks_successful
 from ._context import Context
-from ._errors import Closed, Deadlock, Error
+from ._errors import Closed, Deadlock, Error, LeaseLost, LostCause
 from ._held import Held
 from ._hung import HungThreads
 from ._info import Json
@@ -34,6 +34,16 @@ RESIGN_WITHIN = timedelta(seconds=10)
 
 # asyncio passes the first two on to the program, and a signal handler may have raised them.
 _ENDS_THE_LOOP = (KeyboardInterrupt, SystemExit, GeneratorExit)
+
+# What has happened to a lock, and the remedy.
+_LOSSES: dict[LostCause | None, str] = {
+    "expired": "could not be renewed in time; check the connection to the store, or raise `ttl`",
+    "session_ended": "ended with its session; check the connection to the store, or raise `ttl`",
+    "revoked": "was broken, or lost by the store; look for a `dlock break`, or for a restart or failover of the store",
+    "max_hold": "reached `max_hold`; raise that limit, or call `held.extend_max_hold` as the work makes progress",
+    "released": "was released by a shutdown; let the work return sooner, or give `resign` a longer `within`",
+    "forked": "belongs to the parent process; end a forked child with `os._exit`",
+}
 
 # Keeps the workers whose handles were dropped.
 _workers: set["Worker"] = set()
@@ -74,6 +84,14 @@ def check(work: Work) -> None:
 def is_job_stopping(held: Held) -> bool:
     """Whether a spawned job was asked to stop. Its `SystemExit` is then an interruption."""
     return held._job is not None and held._held.is_stopping()
+
+
+def _is_loss_of(held: Held, error: LeaseLost) -> bool:
+    """Whether `error` is about the work's own lock, and not about another one that the work has used."""
+    if error.lost_cause != held.lost_cause:
+        return False
+    # Each lock is released after its work. Only a shutdown releases it earlier.
+    return held.lost_cause != "released" or held._held.is_stopping() or held._held.is_resigning()
 
 
 class Worker:
@@ -224,12 +242,19 @@ class Worker:
 
     def _log_failure(self, held: Held | None) -> None:
         """The Rust library logs the outcome, but has no traceback."""
-        if held and is_job_stopping(held) and isinstance(sys.exception(), SystemExit):
+        error = sys.exception()
+        name = self._run.key.name
+        if held and is_job_stopping(held) and isinstance(error, SystemExit):
             # The job has logged a warning of its own.
             return
-        has_quit = held and held._held.is_stopping() and isinstance(sys.exception(), InterruptedError)
+        # The end of the block also raises this error if the work has returned, or if the loss has cancelled it.
+        if held and isinstance(error, LeaseLost) and _is_loss_of(held, error):
+            loss = _LOSSES.get(error.lost_cause, "is no longer valid")
+            logger.warning("the work under %r has ended after the loss of its lock, which %s", name, loss)
+            return
+        has_quit = held and held._held.is_stopping() and isinstance(error, InterruptedError)
         level = logging.INFO if has_quit else logging.WARNING
-        logger.log(level, "the work under %r has raised an exception", self._run.key.name, exc_info=True)
+        logger.log(level, "the work under %r has raised an exception", name, exc_info=True)
 
     def _is_caller(self) -> bool:
         return _deadlock.caller() in self._callers and self in _workers
