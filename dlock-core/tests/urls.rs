@@ -147,7 +147,9 @@ async fn spellings_that_select_other_locks_are_refused_and_can_be_escaped() {
         ("local:/a.db ", "write local:/a.db without", "local:/a.db%20", "/a.db "),
         ("other://h/a\u{a0}", "white space", "other://h/a%C2%A0", "/a\u{a0}"),
         ("redis://h?prefix=a ", "write redis://h?prefix=a without", "redis://h?prefix=a%20", ""),
-        ("etcd://h//dlock", "write etcd://h/dlock,", "etcd://h/%2Fdlock", "//dlock"),
+        ("etcd://h//dlock", "write etcd://h/%2Fdlock if other", "etcd://h/%2Fdlock", "//dlock"),
+        ("etcd://h//dlock", "and otherwise etcd://h/dlock", "etcd://h/%2Fdlock", "//dlock"),
+        ("etcd://h///a//b/", "write etcd://h/%2F/a/%2Fb if other", "etcd://h/%2F/a/%2Fb", "///a//b"),
         ("zk://a/dlock,b/dlock", "only once", "zk://a/dlock%2Cb/dlock", "/dlock,b/dlock"),
         ("etcd://a:1/x,etcd://b:1/x", "only once", "etcd://a/x%2Cb:1", "/x,b:1"),
     ] {

@@ -160,12 +160,14 @@ impl StoreUrl {
             ));
         }
         if self.has(Property::KeepsDoubledSlash) && path.contains("//") {
+            let mut escaped = self.clone();
+            escaped.spelling.path = path.replace("//", "/%2F");
             let mut clean = self.clone();
             clean.spelling.path =
                 path.split('/').filter(|part| !part.is_empty()).flat_map(|part| ["/", part]).collect();
             return Err(Error::invalid_config(format!(
-                "the path of the store URL has a doubled slash, which would select other locks; write {clean}, or \
-                 write a second slash that belongs to the name as %2F"
+                "the path of the store URL has a doubled slash, which would select other locks than a single one; \
+                 write {escaped} if other clients' names have that slash, as in /locks/order, and otherwise {clean}"
             )));
         }
         Ok(())
