@@ -54,8 +54,18 @@ fn with_ignored_programs(page: &str) -> String {
     text
 }
 
-fn first_program(page: &str) -> &str {
-    page.split(RUST).nth(1).and_then(|rest| rest.split("```").next()).expect("the page has a program")
+/// The programs that `tests/sql` includes: the name of the copy, the page, and a text that only this program has.
+const INCLUDED: [(&str, &str, &str); 6] = [
+    ("fence", "guides/protect-data.md", "fn add_interest("),
+    ("migration", "guides/run-a-job.md", "fn migrate("),
+    ("beside_session_lock", "guides/replace-your-lock.md", "fn book("),
+    ("beside_transaction_lock", "reference/other-locks.md", "fn book("),
+    ("without_old_lock", "guides/replace-your-lock.md", "fn book_without_old_lock("),
+    ("named_locks", "reference/other-locks.md", "struct NamedLocks"),
+];
+
+fn program_with<'a>(page: &'a str, text: &str) -> Option<&'a str> {
+    page.split(RUST).skip(1).filter_map(|rest| rest.split("```").next()).find(|program| program.contains(text))
 }
 
 fn main() -> io::Result<()> {
@@ -64,7 +74,11 @@ fn main() -> io::Result<()> {
     let out = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
     // The guides read this variable. Cargo also sets it when it runs the tests.
     println!("cargo::rustc-env=DLOCK_URL=memory:");
-    fs::write(out.join("fence.rs"), first_program(&fs::read_to_string(docs.join("guides/protect-data.md"))?))?;
+    for (name, path, text) in INCLUDED {
+        let page = fs::read_to_string(docs.join(path))?;
+        let program = program_with(&page, text).unwrap_or_else(|| panic!("{path} has no program with `{text}`"));
+        fs::write(out.join(format!("{name}.rs")), program)?;
+    }
     let mut structs = Vec::new();
     let root = Path::new("../..");
     for path in [pages(docs)?, readmes(root)?].concat() {

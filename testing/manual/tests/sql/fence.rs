@@ -1,11 +1,10 @@
 //! Runs the examples of the guide "Protect data" on PostgreSQL.
-#![cfg(unix)]
 
 include!(concat!(env!("OUT_DIR"), "/fence.rs"));
 
 use dlock_fixtures::PostgresServer;
 
-const GUIDE: &str = include_str!("../../../docs/guides/protect-data.md");
+const GUIDE: &str = include_str!("../../../../docs/guides/protect-data.md");
 const ACCOUNT: &str = "CREATE TABLE account (id int, balance bigint); INSERT INTO account VALUES (7, 1000)";
 
 #[tokio::test]
