@@ -18,7 +18,7 @@ import dlocks
 from old_locks import OldClients, OldLock
 from support import PATIENCE, PROGRAMS, ROOT, Start, eventually, example, finish, states
 
-GUIDE = (ROOT / "docs/guides/replace-your-lock.md").read_text()
+GUIDE = "".join((ROOT / "docs" / page).read_text() for page in ["guides/replace-your-lock.md", "reference/rollouts.md"])
 # The old client's code, dlock's URL and dlock's key, by the name of the old client.
 PAIRS = {name: rest for name, *rest in re.findall(r"^\| ([\w-]+): `(.+)` \| `(.+)` \| `(.+)` \|$", GUIDE, re.MULTILINE)}
 SERVERS = {
