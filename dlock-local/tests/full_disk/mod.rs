@@ -181,15 +181,11 @@ fn further_locks_fit_into_the_file() {
     });
 }
 
-/// `DLOCK_DISK_SEED` repeats the moment.
 #[test]
 #[ignore = "full: needs root, and waits for renewals"]
 fn sixteen_busy_workers_keep_their_locks_whenever_the_disk_fills() {
     Disk::with(|disk| {
-        let seed = std::env::var("DLOCK_DISK_SEED");
-        let seed = seed.map_or_else(|_| dlock_core::backend::random_id(), |seed| seed.parse().unwrap());
-        let moment = Duration::from_millis(seed % 3_000);
-        println!("DLOCK_DISK_SEED={seed} fills the disk after {moment:?}");
+        let moment = Duration::from_millis(dlock_fixtures::seeds::random_below(3_000));
         let work = async |number: u32| {
             let locks = locks(&disk.lock_file()).await;
             let held = locks.lock(format!("held/{number}")).ttl(TTL).acquire().await.unwrap();
