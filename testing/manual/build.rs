@@ -39,8 +39,11 @@ fn readmes(root: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// The text by which a program shows that it needs a cargo feature, and whether that feature is on.
-const FEATURES: [(&str, bool); 2] =
-    [("sqlx::", cfg!(feature = "sql")), ("metrics_exporter_prometheus::", cfg!(feature = "metrics"))];
+const FEATURES: [(&str, bool); 3] = [
+    ("sqlx::", cfg!(feature = "sql")),
+    ("metrics_exporter_prometheus::", cfg!(feature = "metrics")),
+    ("rslock::", cfg!(feature = "rslock")),
+];
 
 /// Marks the programs whose feature is off as ignored.
 fn with_ignored_programs(page: &str) -> String {
