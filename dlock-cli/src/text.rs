@@ -70,8 +70,13 @@ pub(crate) fn printable_json(json: &str) -> String {
 pub(crate) fn holder_name(holder: &HolderInfo) -> String {
     match holder.label.as_deref() {
         Some(label) if !label.is_empty() => format!("{label:?}"),
-        _ => format!("{} (not a dlock client)", printable(holder.id.as_str())),
+        _ => format!("{} ({})", printable(holder.id.as_str()), why_unlabelled(holder)),
     }
+}
+
+/// Says why a holder has no label.
+pub(crate) fn why_unlabelled(holder: &HolderInfo) -> &'static str {
+    if holder.has_left { "a client that has just left; the lock changes hands quickly" } else { "not a dlock client" }
 }
 
 /// Formats a holder for a message to the user.

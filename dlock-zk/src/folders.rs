@@ -4,7 +4,7 @@ use crate::config::Settings;
 use crate::error::{forbidden_root, from_zk, not_a_folder};
 use crate::names::{folder, queue};
 use dlock_core::backend::session::{EntryMetadata, Queue, QueueEntry};
-use dlock_core::{Effect, LockKey, Mode, Result};
+use dlock_core::{Effect, LockInfo, LockKey, Mode, Result};
 use futures_util::future::{join, try_join_all};
 use std::sync::Once;
 use zookeeper_client::{Client, CreateMode, Error as Zk, MultiReadResult, MultiWriteError, Stat};
@@ -61,18 +61,23 @@ pub(crate) async fn read_labels(client: &Client, entries: &mut Vec<QueueEntry>) 
     Ok(())
 }
 
-/// Reads the queue of a lock with its labels. The result includes all changes that were made before this call.
-pub(crate) async fn read_with_labels(client: &Client, folder: &str) -> Result<Queue> {
+/// Reads the holders and waiters of a lock with their labels. The result includes all changes that were made before
+/// this call.
+pub(crate) async fn read_with_labels(client: &Client, folder: &str, key: &LockKey) -> Result<LockInfo> {
+    let mut listed = Queue::default();
     for _ in 0..MOST_LISTINGS {
-        let mut queue = read_latest(client, folder).await?;
-        let was_free = queue.entries.is_empty();
-        read_labels(client, &mut queue.entries).await.map_err(from_zk)?;
+        listed = read_latest(client, folder).await?;
+        let mut remaining = listed.clone();
+        read_labels(client, &mut remaining.entries).await.map_err(from_zk)?;
         // If all listed nodes are gone, a newer one may hold the lock.
-        if was_free || !queue.entries.is_empty() {
-            return Ok(queue);
+        if listed.entries.is_empty() || !remaining.entries.is_empty() {
+            return Ok(remaining.info(key));
         }
     }
-    Ok(Queue::default())
+    // No listing has shown a free lock, so report the last one, although it has no labels.
+    let mut info = listed.info(key);
+    info.holders.iter_mut().for_each(|holder| holder.has_left = true);
+    Ok(info)
 }
 
 /// Leaves out the locks whose folders are empty. The server removes those only after a while.

@@ -43,7 +43,8 @@ pub(crate) struct Watches {
     runtime: Handle,
 }
 
-/// The right to watch some paths. The future of their watches keeps it.
+/// A share of the session's [`PATH_BYTES`], reserved for the paths of some one-time watches. The future of
+/// [`Room::first_event`] owns the reservation, and gives it back when it resolves or is dropped.
 pub(crate) struct Room(OwnedSemaphorePermit);
 
 impl Room {

@@ -33,7 +33,7 @@ fn as_text(info: &LockInfo) -> String {
             holder.remaining.map(|left| format!("lease ends in {}", text::rounded(left))),
         ];
         let token = holder.token.map_or_else(String::new, |token| format!(", token {token}"));
-        let label = holder.label.as_deref().unwrap_or("not a dlock client");
+        let label = holder.label.as_deref().unwrap_or_else(|| text::why_unlabelled(holder));
         text += &entry("holds", label, &facts, &format!("{}{token}", holder.id.as_str()));
     }
     for waiter in info.waiters.iter().flatten() {

@@ -1,6 +1,8 @@
 //! dlock works on servers with their default settings.
 #![allow(clippy::unwrap_used)]
 
+#[cfg(feature = "zk")]
+mod busy_lock;
 #[path = "../common/mod.rs"]
 mod common;
 #[cfg(feature = "zk")]

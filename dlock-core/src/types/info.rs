@@ -35,7 +35,8 @@ impl LockInfo {
     }
 }
 
-/// One holder of a lock. `label`, `mode` and `token` are `None` if the holder does not use dlock.
+/// One holder of a lock. `label`, `mode` and `token` are `None` if the holder does not use dlock, or
+/// [has left](Self::has_left).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct HolderInfo {
@@ -60,6 +61,10 @@ pub struct HolderInfo {
     /// it is `true`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_foreign_data: bool,
+    /// Whether this holder has left before its details could be read, so that only its id is known. That happens on
+    /// ZooKeeper if a lock changes hands in less than a round trip. In JSON, the field appears only if it is `true`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_left: bool,
     /// When a finished job ends by the wall clock, in a store that has no clock of its own (rule P3).
     #[serde(skip)]
     pub(crate) job_ends: Option<SystemTime>,
@@ -95,6 +100,7 @@ impl HolderInfo {
             remaining: None,
             since: None,
             is_foreign_data: false,
+            has_left: false,
             job_ends: None,
         }
     }
