@@ -8,9 +8,11 @@ mod messages;
 mod own_release;
 mod round_trips;
 mod shards;
+mod shutdown;
 mod slow_replies;
 mod stale_password;
 mod standbys;
+mod unclosed;
 mod worker;
 
 use dlock_fixtures::seeds::{seed_or, seeds};

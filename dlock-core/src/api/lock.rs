@@ -252,7 +252,7 @@ impl Lock {
     ///
     /// # Cancel safety
     /// Cancel-safe: a dropped future leaves no lock and no queue entry behind. Requests in flight are completed in the
-    /// background.
+    /// background, which needs a [running runtime](crate::Locks#shutdown).
     ///
     /// # Errors
     /// - [`TimedOut`](crate::ErrorKind::TimedOut): the call did not get the lock within
@@ -313,9 +313,9 @@ impl Lock {
     /// ```
     ///
     /// # Cancel safety
-    /// Cancel-safe: a dropped future leaves no lock behind, and sends no further request. If a future is kept but
-    /// no longer polled, its lock blocks other callers for one TTL (at least a second). The client then releases the
-    /// lock, and the next poll asks again.
+    /// Cancel-safe: a dropped future leaves no lock behind, and sends no further request. The clean-up needs a
+    /// [running runtime](crate::Locks#shutdown). If a future is kept but no longer polled, its lock blocks other
+    /// callers for one TTL (at least a second). The client then releases the lock, and the next poll asks again.
     ///
     /// # Errors
     /// The same errors as [`acquire`](Lock::acquire), except `TimedOut`. If the store does not respond, the call fails
@@ -362,7 +362,8 @@ impl Lock {
     /// ```
     ///
     /// # Cancel safety
-    /// If the future is dropped, `body` is dropped as well, and the lock is released in the background.
+    /// If the future is dropped, `body` is dropped as well, and the lock is released in the background, which needs a
+    /// [running runtime](crate::Locks#shutdown).
     ///
     /// # Errors
     /// The same errors as [`acquire`](Lock::acquire), and [`LeaseLost`](crate::ErrorKind::LeaseLost) if the lock was
@@ -412,7 +413,8 @@ impl Lock {
     /// call can also end during `body` or after it, so prefer one around `try_acquire`.
     ///
     /// # Cancel safety
-    /// If the future is dropped, `body` is dropped as well, and the lock is released in the background.
+    /// If the future is dropped, `body` is dropped as well, and the lock is released in the background, which needs a
+    /// [running runtime](crate::Locks#shutdown).
     ///
     /// # Errors
     /// The same errors as [`run`](Lock::run), except `TimedOut`.

@@ -20,6 +20,8 @@ pub(crate) struct HoldRef {
     /// Whether a handle has reported that the lock is lost.
     pub(crate) was_loss_seen: AtomicBool,
     pub(crate) purpose: Mutex<Purpose>,
+    /// Whether this is the hold of a leader, whose release may be one of many calls of a shutdown (rule T9).
+    pub(crate) is_term: AtomicBool,
     /// Fires when the call of `any` that got this hold has left its other queues (rule T9).
     pub(crate) left_other_queues: OnceLock<CancellationToken>,
 }
@@ -55,6 +57,7 @@ impl Claim {
             is_released: AtomicBool::new(false),
             was_loss_seen: AtomicBool::new(false),
             purpose: Mutex::default(),
+            is_term: AtomicBool::new(false),
             left_other_queues: OnceLock::new(),
         };
         Self { shared: Arc::new(shared) }

@@ -3,10 +3,14 @@
 //! A `try_acquire` call can overtake them, and would then find the lock busy although no task holds or wants it
 //! (rule T8). And a process that exits before their end leaves its entry in the store (rule T9).
 
-use crate::{LockKey, locked};
+use super::exit_warning::ExitWarning;
+use crate::{LockKey, Moment, locked};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
+use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 /// The longest chain of cleanups: a cancelled request is granted anyway, its lease is released, and the release
@@ -14,8 +18,13 @@ use tokio_util::sync::CancellationToken;
 const LONGEST_CHAIN: usize = 3;
 
 /// Clones refer to the same list.
-#[derive(Clone, Default)]
-pub(crate) struct Cleanups(Arc<Mutex<CleanupList>>);
+#[derive(Clone)]
+pub(crate) struct Cleanups(Arc<SharedCleanups>);
+
+struct SharedCleanups {
+    list: Mutex<CleanupList>,
+    exit_warning: ExitWarning,
+}
 
 /// The lock's key, and a number that grows with each cleanup.
 type CleanupId = (LockKey, u64);
@@ -24,48 +33,89 @@ type CleanupId = (LockKey, u64);
 struct CleanupList {
     pending: BTreeMap<CleanupId, CleanupState>,
     last_number: u64,
+    /// Since when a shutdown has waited for these keys. A key stays until it has no pending cleanup.
+    awaited: BTreeMap<LockKey, Moment>,
+    /// How many keys have left `awaited`.
+    progress: u64,
 }
 
-#[derive(Default)]
 struct CleanupState {
     /// Fires at the next change. It exists only while a call waits for it, because most cleanups end unobserved.
     signal: Option<CancellationToken>,
-    is_retrying: bool,
-    /// A call of `resign` or `stop` has waited for it in vain.
-    is_overdue: bool,
+    stage: Stage,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Stage {
+    FirstAttempt,
+    /// The retries of a withdrawal.
+    Retries,
+    /// The holder has already got an error, so no call selects these tries. They log their own warnings.
+    LaterTries,
 }
 
 /// Which cleanups of a key a call waits for.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Selection {
     first_number: u64,
-    includes_retries: bool,
+    last_stage: Stage,
 }
 
 impl Selection {
-    pub(crate) const ALL: Self = Self { first_number: 0, includes_retries: true };
+    pub(crate) const ALL: Self = Self { first_number: 0, last_stage: Stage::Retries };
     /// The retries of a withdrawal can take a whole TTL, so `try_acquire` does not wait for them.
-    const FIRST_ATTEMPTS: Self = Self { first_number: 0, includes_retries: false };
+    const FIRST_ATTEMPTS: Self = Self { first_number: 0, last_stage: Stage::FirstAttempt };
 }
 
-/// One release, withdrawal or cancelled request. It is pending until this value is dropped.
+/// One release, withdrawal or cancelled request. It is pending until this value is dropped. If the end of the runtime
+/// drops it, the client logs its [`ExitWarning`].
 pub(crate) struct Cleanup {
-    list: Cleanups,
+    cleanups: Cleanups,
     id: CleanupId,
+    needs_warning: AtomicBool,
 }
 
 impl Cleanups {
+    pub(super) fn new(runtime: Handle) -> Self {
+        Self(Arc::new(SharedCleanups { list: Mutex::default(), exit_warning: ExitWarning::new(runtime) }))
+    }
+
+    pub(super) fn exit_warning(&self) -> &ExitWarning {
+        &self.0.exit_warning
+    }
+
+    /// A client's own thread ends with the process, and drops nothing. So the returned task takes the end of the
+    /// runtime that has created the client for the end of the program.
+    pub(super) fn watch_creator(&self, creator: &Handle) -> JoinHandle<()> {
+        let watch = CreatorWatch { cleanups: self.clone(), creator: creator.clone() };
+        creator.spawn(async move {
+            let _watch = watch;
+            std::future::pending().await
+        })
+    }
+
     pub(crate) fn begin(&self, key: &LockKey) -> Cleanup {
-        let mut list = locked(&self.0);
+        let cleanup = self.add(key, Stage::FirstAttempt);
+        self.exit_warning().cleanup_has_begun(key);
+        cleanup
+    }
+
+    /// Counts the later tries of a holder, which show a shutdown that the store still fails.
+    pub(super) fn begin_later_tries(&self, key: &LockKey) -> Cleanup {
+        self.add(key, Stage::LaterTries)
+    }
+
+    fn add(&self, key: &LockKey, stage: Stage) -> Cleanup {
+        let mut list = locked(&self.0.list);
         list.last_number += 1;
         let id = (key.clone(), list.last_number);
-        list.pending.insert(id.clone(), CleanupState::default());
-        Cleanup { list: self.clone(), id }
+        list.pending.insert(id.clone(), CleanupState { signal: None, stage });
+        Cleanup { cleanups: self.clone(), id, needs_warning: AtomicBool::new(stage != Stage::LaterTries) }
     }
 
     /// Selects the cleanups that begin after this call.
     pub(crate) fn select_later(&self) -> Selection {
-        Selection { first_number: locked(&self.0).last_number + 1, ..Selection::ALL }
+        Selection { first_number: locked(&self.0.list).last_number + 1, ..Selection::ALL }
     }
 
     /// Whether [`finished`](Self::finished) would wait.
@@ -74,16 +124,29 @@ impl Cleanups {
     }
 
     pub(super) fn has_any(&self, key: &LockKey, selection: Selection) -> bool {
-        locked(&self.0).newest(key, selection, u64::MAX).is_some()
+        locked(&self.0.list).newest(key, selection, u64::MAX).is_some()
     }
 
-    pub(super) fn mark_overdue(&self, key: &LockKey) {
-        locked(&self.0).pending.range_mut(up_to(key, u64::MAX)).for_each(|(_, pending)| pending.is_overdue = true);
+    /// Records that a shutdown waits for the pending cleanups of `key`, or else of all keys.
+    pub(super) fn mark_awaited(&self, key: Option<&LockKey>, now: Moment) {
+        let CleanupList { pending, awaited, .. } = &mut *locked(&self.0.list);
+        let selected = match key {
+            Some(key) => pending.range(up_to(key, u64::MAX)),
+            None => pending.range(..),
+        };
+        for ((key, _), _) in selected {
+            awaited.entry(key.clone()).or_insert(now);
+        }
     }
 
-    /// Whether a shutdown has already waited for the store in vain, and the store has not confirmed that cleanup since.
-    pub(super) fn has_overdue(&self) -> bool {
-        locked(&self.0).pending.values().any(|pending| pending.is_overdue)
+    /// The beginning of the oldest wait whose key still has a pending cleanup.
+    pub(super) fn awaited_since(&self) -> Option<Moment> {
+        locked(&self.0.list).awaited.values().copied().min()
+    }
+
+    /// A number that grows whenever the last cleanup of an awaited key ends.
+    pub(super) fn progress(&self) -> u64 {
+        locked(&self.0.list).progress
     }
 
     /// Waits for the first attempts of the key's pending cleanups, and for those that they start: a cancelled request
@@ -102,14 +165,14 @@ impl Cleanups {
     }
 
     async fn current_finished(&self, key: &LockKey, selection: Selection) {
-        let last_number = locked(&self.0).last_number;
+        let last_number = locked(&self.0.list).last_number;
         while let Some(signal) = self.newest_signal(key, selection, last_number) {
             signal.cancelled().await;
         }
     }
 
     fn newest_signal(&self, key: &LockKey, selection: Selection, last_number: u64) -> Option<CancellationToken> {
-        Some(locked(&self.0).newest(key, selection, last_number)?.signal.get_or_insert_default().clone())
+        Some(locked(&self.0.list).newest(key, selection, last_number)?.signal.get_or_insert_default().clone())
     }
 }
 
@@ -122,7 +185,18 @@ impl CleanupList {
         newest_first
             .take_while(|((_, number), _)| *number >= selection.first_number)
             .map(|(_, pending)| pending)
-            .find(|pending| selection.includes_retries || !pending.is_retrying)
+            .find(|pending| pending.stage <= selection.last_stage)
+    }
+
+    /// Returns the signal that the caller must fire.
+    fn remove(&mut self, id: &CleanupId) -> Option<CancellationToken> {
+        let removed = self.pending.remove(id)?;
+        let (key, _) = id;
+        if self.awaited.contains_key(key) && self.pending.range(up_to(key, u64::MAX)).next().is_none() {
+            self.awaited.remove(key);
+            self.progress += 1;
+        }
+        removed.signal
     }
 }
 
@@ -131,10 +205,15 @@ fn up_to(key: &LockKey, last_number: u64) -> RangeInclusive<CleanupId> {
 }
 
 impl Cleanup {
+    /// Records that this cleanup leaves nothing in the store, even if the runtime ends now.
+    pub(super) fn settle(&self) {
+        self.needs_warning.store(false, Ordering::Relaxed);
+    }
+
     /// Records that the first attempt has failed.
     pub(super) fn begin_retries(&self) {
-        let signal = locked(&self.list.0).pending.get_mut(&self.id).and_then(|pending| {
-            pending.is_retrying = true;
+        let signal = locked(&self.cleanups.0.list).pending.get_mut(&self.id).and_then(|pending| {
+            pending.stage = Stage::Retries;
             pending.signal.take()
         });
         signal.inspect(CancellationToken::cancel);
@@ -143,7 +222,32 @@ impl Cleanup {
 
 impl Drop for Cleanup {
     fn drop(&mut self) {
-        let signal = locked(&self.list.0).pending.remove(&self.id).and_then(|pending| pending.signal);
+        // This comes first, because a call that waits for the signal may end the runtime next.
+        if *self.needs_warning.get_mut() {
+            self.cleanups.exit_warning().cleanup_has_ended(&self.id.0);
+        }
+        let signal = locked(&self.cleanups.0.list).remove(&self.id);
         signal.inspect(CancellationToken::cancel);
+    }
+}
+
+/// See [`Cleanups::watch_creator`].
+struct CreatorWatch {
+    cleanups: Cleanups,
+    creator: Handle,
+}
+
+impl Drop for CreatorWatch {
+    fn drop(&mut self) {
+        let exit_warning = self.cleanups.exit_warning();
+        exit_warning.has_outlived_creator.set();
+        // A forked child may have inherited a locked mutex.
+        if !exit_warning.is_due() {
+            return;
+        }
+        let first_key = locked(&self.cleanups.0.list).pending.keys().next().map(|(key, _)| key.clone());
+        if let Some(key) = first_key {
+            exit_warning.warn_if_ended(&self.creator, &key);
+        }
     }
 }

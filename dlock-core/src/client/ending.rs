@@ -19,7 +19,7 @@ pub(crate) struct Ending {
     /// Without this, the lease is released.
     parking: Option<Box<Parking>>,
     /// `None` if the lease is parked, because the lock then stays busy.
-    _cleanup: Option<Cleanup>,
+    cleanup: Option<Cleanup>,
     /// `close` waits for the ending.
     _in_flight: TaskTrackerToken,
 }
@@ -61,13 +61,17 @@ impl Parking {
 impl Ending {
     pub(super) fn new(store: &Store, key: LockKey, granted: Granted, parking: Option<Parking>) -> Self {
         Self {
-            _cleanup: parking.is_none().then(|| store.cleanups.begin(&key)),
+            cleanup: parking.is_none().then(|| store.begin_release(&key, &granted)),
             key,
             deadline: granted.lease.deadline().at(),
             granted,
             parking: parking.map(Box::new),
             _in_flight: store.calls.tracker.token(),
         }
+    }
+
+    pub(super) fn key(&self) -> &LockKey {
+        &self.key
     }
 
     pub(crate) fn is_parking(&self) -> bool {
@@ -77,10 +81,14 @@ impl Ending {
     /// Returns the name of the parked lock if the hold has become a ticket.
     pub(crate) async fn carry_out(mut self, store: Arc<Store>) -> Result<Option<Parked>> {
         match self.parking.take().map(|parking| *parking) {
-            None => match store.release(&self.key, &self.granted).await? {
-                Release::Released => Ok(None),
-                Release::AlreadyLost => self.loss(&store).map_or(Ok(None), Err),
-            },
+            None => {
+                let released = store.release(&self.key, &self.granted).await?;
+                self.cleanup.iter().for_each(Cleanup::settle);
+                match released {
+                    Release::Released => Ok(None),
+                    Release::AlreadyLost => self.loss(&store).map_or(Ok(None), Err),
+                }
+            }
             // Boxed to keep the future of a plain release small.
             Some(Parking::Job(job)) => Box::pin(self.keep_for_job(store, job)).await.map(|()| None),
             Some(Parking::Ticket(request)) => Box::pin(self.keep_for_ticket(&store, request)).await.map(Some),
@@ -110,7 +118,7 @@ impl Ending {
             Err(error) if error.has_lasted() && store.clock.now() < last => {
                 let failure = not_kept(Some(error.clone()));
                 job.failure = Some(failure.clone());
-                store.clone().try_later(async move {
+                store.clone().try_later(&self.key.clone(), async move {
                     let park = || self.park_job(&store, &job, |_| Moment::MIN);
                     let parked = store.retry(Stake::Background, last).resume(error, park).await;
                     let _warned = self.settle_job(&store, job, parked);

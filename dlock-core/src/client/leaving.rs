@@ -6,15 +6,18 @@
 use super::cleanups::{Cleanups, Selection};
 use super::machine::FIRST_ANSWER;
 use super::runtime::stall_clock;
+use super::shutdown::Shutdown;
 use super::store::Store;
 use crate::{Clock, LockKey, Moment};
 use std::fmt;
+use std::sync::Arc;
 
 /// The pending cleanups of one key. It does not keep the client alive.
 #[derive(Clone)]
 pub(crate) struct Leaving {
     key: LockKey,
     cleanups: Cleanups,
+    shutdown: Arc<Shutdown>,
     selection: Selection,
     clock: Clock,
     /// No wait goes on beyond this moment.
@@ -30,6 +33,7 @@ impl Leaving {
         is_pending.then(|| Self {
             key: key.clone(),
             cleanups: store.cleanups.clone(),
+            shutdown: store.shutdown.clone(),
             selection,
             clock: store.clock.clone(),
             ends_by: store.clock.now() + store.settings.op_timeout,
@@ -44,7 +48,8 @@ impl Leaving {
             biased;
             () = self.cleanups.chains_finished(&self.key, self.selection) => true,
             () = self.clock.sleep_until(until) => false,
-            // A test may never advance the clock on which a failed withdrawal waits for its retry.
+            // On a manual clock, a failed withdrawal is retried only when the test advances that clock. The test may
+            // never do that, so this wait also has a limit in real time.
             () = real_time.sleep(until.since(self.clock.now())), if self.clock.is_manual() => false,
         }
     }
@@ -56,19 +61,14 @@ impl Leaving {
         self.wait_until(limit).await
     }
 
-    /// The wait of `resign` and `stop`, which warns if it ends in vain. A shutdown may make several such calls and then
-    /// call `close`, so only the first of them waits `op_timeout` for a store that is down.
+    /// The wait of `resign` and `stop`, which warns if it ends in vain.
     pub(crate) async fn wait_at_shutdown(&self, time_up: Moment) {
-        let now = self.clock.now();
-        if now >= self.ends_by {
+        // An earlier call has already waited for these cleanups.
+        if self.clock.now() >= self.ends_by {
             return;
         }
-        let time_up = if self.cleanups.has_overdue() { now } else { time_up };
-        if self.wait_for_caller(time_up).await {
+        if self.shutdown.wait(Some(&self.key), self.wait_for_caller(time_up)).await == Some(true) {
             return;
-        }
-        if time_up >= self.ends_by {
-            self.cleanups.mark_overdue(&self.key);
         }
         tracing::warn!(
             key = %self.key,

@@ -20,6 +20,8 @@
 //! | `ending` | releases or parks a lease whose hold is over |
 //! | `cleanups` | lists the unfinished releases and withdrawals, which `try_acquire` waits for |
 //! | `leaving` | waits for them before a call reports that its wait is over |
+//! | `shutdown` | decides how long `resign`, `stop` and `close` wait for the store |
+//! | `exit_warning` | warns if the runtime ends before a release or a withdrawal |
 //! | `parking` | takes over, prolongs and frees parked locks |
 //! | `call`, `assisted`, `runtime` | where requests run |
 //! | `watchdog` | drops an attempt whose task has stopped polling it |
@@ -34,6 +36,7 @@ pub(crate) mod claim;
 pub(crate) mod cleanups;
 mod ending;
 mod entries;
+mod exit_warning;
 pub(crate) mod hold;
 mod hold_times;
 pub(crate) mod lazy;
@@ -47,6 +50,7 @@ pub(crate) mod scopes;
 #[cfg(test)]
 mod session_ends;
 pub(crate) mod settings;
+mod shutdown;
 pub(crate) mod store;
 mod waiting_task;
 pub(crate) mod watchdog;
@@ -54,8 +58,9 @@ pub(crate) mod watchdog;
 use crate::flow::retry::Stake;
 use crate::{Capabilities, Error, ErrorKind, LockBackend, LockInfo, LockKey, Result, locked};
 use call::{Call, Calls};
+use ending::Ending;
 use futures_core::stream::BoxStream;
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use futures_util::{StreamExt, TryStreamExt};
 use lazy::LazyBackend;
 use queue::{LocalQueue, QueueSettings, Queues};
@@ -153,7 +158,14 @@ impl Client {
         if !self.is_connected() {
             return &Capabilities::BASE;
         }
-        self.capabilities.get_or_init(|| self.store.backend.capabilities())
+        self.capabilities.get_or_init(|| {
+            let capabilities = self.store.backend.capabilities();
+            // The memory store ends with the process, so its capabilities say nothing about a dead holder.
+            if capabilities.death_seen_within.is_none() && self.store.backend.name() != "memory" {
+                self.store.cleanups.exit_warning().is_needed.set();
+            }
+            capabilities
+        })
     }
 
     /// The TTL of locks that have none of their own, cut to what the store allows. A lazy client knows that limit only
@@ -238,7 +250,9 @@ impl Client {
         // `close` waits for all calls in the client's tracker, so it must not be one of them.
         let calls = Calls { tracker: TaskTracker::new(), ..store.calls.clone() };
         calls.call(async move {
+            let is_first = !store.status.closed.is_set();
             store.status.closed.set();
+            store.cleanups.exit_warning().silence();
             store.closing.fire();
             let store = &store;
             // A job keeps its lock until its outcome is recorded, and an adopter keeps the steps out until the store
@@ -255,34 +269,36 @@ impl Client {
                     keeps_locks |= !holds.is_empty();
                     continue;
                 }
-                for ending in holds.iter().filter_map(|hold| claim::end_hold(&queue, hold, None).1) {
-                    let key = queue.settings.key.clone();
-                    let ended = ending.carry_out(store.clone());
-                    endings.push(async move { ended.await.map_err(|error| store.in_context(error, "release", &key)) });
-                }
+                endings.extend(holds.iter().filter_map(|hold| claim::end_hold(&queue, hold, None).1));
             }
-            // The guard of a lost lock reports that itself.
-            let mut errors = join_all(endings).await.into_iter().filter_map(Result::err);
-            let failed = errors.find(|error| error.kind() != ErrorKind::LeaseLost);
+            if is_first {
+                store.shutdown.allow_one_response();
+            }
+            // A finished job must keep its lock, so parking may take until the lease ends (rule P3).
+            let (parkings, releases) = endings.into_iter().partition(Ending::is_parking);
+            let released = store.release_at_shutdown(None, Box::pin(end_all(store.clone(), releases)));
+            let (parked, released) = join(end_all(store.clone(), parkings), released).await;
+            let ended = parked.and(released);
             if store.runtime().check().is_err() {
-                return failed.map_or(Ok(()), Err);
+                return ended;
             }
             store.finished_jobs.close();
             store.finished_jobs.wait().await;
-            // If a call is still running after `op_timeout`, leave its entry in the store to expire. A `resign` or
-            // `stop` may already have waited that long (rule T9).
-            let patience = if store.cleanups.has_overdue() { machine::FIRST_ANSWER } else { store.settings.op_timeout };
-            store.calls.tracker.close();
-            store.clock.timeout_at(store.clock.now() + patience, store.calls.tracker.wait()).await;
-            if keeps_locks {
-                // The renewals need the connections, and closing a session would free its locks.
-                return Ok(());
-            }
-            store.end_later_tries().await;
-            let closed = store.backend.close().await;
-            failed.map_or(closed.map_err(|error| error.with_backend(store.backend.name()).during("close", None)), Err)
+            let closed = store.finish_shutdown(keeps_locks).await;
+            ended.and(closed.map_err(|error| error.with_backend(store.backend.name()).during("close", None)))
         })
     }
+}
+
+/// Returns the first failure. The guard of a lost lock reports that itself.
+async fn end_all(store: Arc<Store>, endings: Vec<Ending>) -> Result<()> {
+    let store = &store;
+    let ends = endings.into_iter().map(|ending| async move {
+        let key = ending.key().clone();
+        ending.carry_out(store.clone()).await.map_err(|error| store.in_context(error, "release", &key))
+    });
+    let mut errors = join_all(ends).await.into_iter().filter_map(Result::err);
+    errors.find(|error| error.kind() != ErrorKind::LeaseLost).map_or(Ok(()), Err)
 }
 
 impl Drop for Client {

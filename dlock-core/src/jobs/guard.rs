@@ -207,7 +207,7 @@ impl JobGuard {
     /// until it is closed.
     ///
     /// # Cancel safety
-    /// Cancel-safe: the call is completed in the background.
+    /// Cancel-safe: the call is completed in the background, which needs a [running runtime](crate::Locks#shutdown).
     ///
     /// # Errors
     /// After each error, the job may run again, and the client logs a warning.
@@ -221,7 +221,7 @@ impl JobGuard {
     /// everyone who can read the store.
     ///
     /// # Cancel safety
-    /// Cancel-safe: the call is completed in the background.
+    /// Cancel-safe: the call is completed in the background, which needs a [running runtime](crate::Locks#shutdown).
     ///
     /// # Errors
     /// The errors of [`Locks::inspect`](crate::Locks::inspect). The run then shows as never ended.
@@ -232,7 +232,7 @@ impl JobGuard {
     /// Like dropping the guard, but waits until the run is recorded as cancelled.
     ///
     /// # Cancel safety
-    /// Cancel-safe: the call is completed in the background.
+    /// Cancel-safe: the call is completed in the background, which needs a [running runtime](crate::Locks#shutdown).
     ///
     /// # Errors
     /// The same errors as [`fail`](Self::fail).
@@ -302,7 +302,7 @@ impl JobGuard {
                     if state == RunState::Succeeded {
                         unrecorded.go_on_with(&open.run);
                     }
-                    store.try_later(open.record_later(error, lease_end, unrecorded));
+                    store.try_later(&name, open.record_later(error, lease_end, unrecorded));
                 }
                 None => {
                     drop(unrecorded);

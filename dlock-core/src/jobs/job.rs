@@ -293,7 +293,8 @@ impl Job {
     /// ```
     ///
     /// # Cancel safety
-    /// If the future is dropped, `body` is dropped as well, and the run is recorded as cancelled.
+    /// If the future is dropped, `body` is dropped as well, and the run is recorded as cancelled in the background,
+    /// which needs a [running runtime](crate::Locks#shutdown).
     ///
     /// # Errors
     /// The error of `body`, and those of [`Lock::run`] and [`begin`](Self::begin).
@@ -329,7 +330,8 @@ impl Job {
     /// caller has the guard, the call starts again.
     ///
     /// # Cancel safety
-    /// Cancel-safe: a dropped future leaves no lock behind. The history may show a cancelled run.
+    /// Cancel-safe: a dropped future leaves no lock behind. The clean-up needs a
+    /// [running runtime](crate::Locks#shutdown). The history may show a cancelled run.
     ///
     /// # Errors
     /// The errors of [`Lock::acquire`] and [`check`](Self::check), [`OutOfAttempts`](ErrorKind::OutOfAttempts) and

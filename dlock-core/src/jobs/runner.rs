@@ -363,7 +363,7 @@ impl Runner {
             Some(LineOptions { success_detail: Some(detail), .. }) if has_succeeded => detail,
             _ => "",
         };
-        let end = match ended {
+        let mut end = match ended {
             Ended::Returned => guard.end(RunState::Succeeded, success_detail),
             Ended::Failed { log, .. } if was_told => guard.log_error(log).end(RunState::Cancelled, ""),
             Ended::Failed { log, .. } if is_broken => guard.log_error(log).end(RunState::Failed, ""),
@@ -371,7 +371,10 @@ impl Runner {
             Ended::Panicked => guard.end(RunState::Failed, "the body panicked"),
             Ended::Dropped => guard.end(RunState::Cancelled, ""),
         };
-        let _logged = end.await;
+        // Another replica would repeat an unrecorded success, so only the end of the lease ends that wait (rule N2).
+        if self.control.wait_for_store(&self.notes.name, &mut end).await.is_none() && has_succeeded {
+            let _logged = end.await;
+        }
         self.present.has_just_failed = !has_succeeded;
         self.present.reported = None;
         self.present.given_up = None;

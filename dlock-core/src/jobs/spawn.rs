@@ -1,6 +1,5 @@
 //! [`SpawnedJob`]: a job that runs itself.
 
-use super::job::Caller;
 use super::notes::notes_of;
 use super::runner::Runner;
 use crate::patterns::background::{Task, Work};
@@ -77,9 +76,7 @@ impl Job {
         let job = self.clone();
         let since = millis_at(self.locks.clock().wall());
         let is_on_client = !work.may_be_dropped();
-        // `dlock cron` closes its client next, and has a shorter limit for that, to stay within a grace period.
-        let is_line = matches!(self.caller, Caller::CrontabLine(_));
-        let awaited_key = if is_line { None } else { Some(call.notes.name.clone()) };
+        let awaited_key = Some(call.notes.name.clone());
         let serve = |control| async move {
             let key = call.notes.name.clone();
             let ended = Runner::new(job, call.notes, work, control, since).serve().await;
@@ -108,12 +105,13 @@ impl SpawnedJob {
     /// is an interruption, and another replica takes over. `Ok` is a success, also after this call.
     ///
     /// When the call returns, a standby has also left the store's queue, so the process may exit without `close`.
-    /// During an outage, a standby waits for `op_timeout` at most. It then logs a warning, returns `Ok`, and keeps
-    /// trying in the background.
+    /// During an outage, all calls of a [shutdown](crate::Locks#shutdown) together wait for about one `op_timeout`.
+    /// This call then logs a warning, returns `Ok`, and keeps trying in the background. Only a run that has succeeded
+    /// waits for its record until its lease ends.
     ///
     /// # Cancel safety
-    /// Cancel-safe: a call that has started is completed in the background. So a timeout around it limits only the
-    /// wait.
+    /// Cancel-safe: a call that has started is completed in the background, as long as the runtime runs. So a timeout
+    /// around it limits only the wait.
     ///
     /// # Errors
     /// The error that has ended the task earlier: [`Closed`](ErrorKind::Closed), or
@@ -122,4 +120,10 @@ impl SpawnedJob {
         self.0.ask_to_stop();
         self.0.left(Moment::MAX).await
     }
+}
+
+/// Like [`SpawnedJob::stop`], but leaves the wait for a standby's withdrawal to the caller's `close`.
+pub async fn finish_runs(job: &SpawnedJob) {
+    job.0.ask_to_stop();
+    job.0.ended().await;
 }

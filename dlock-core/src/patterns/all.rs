@@ -112,7 +112,8 @@ impl AllLocks {
     /// poll, the call starts again.
     ///
     /// # Cancel safety
-    /// Cancel-safe: a dropped future leaves no lock and no queue entry behind.
+    /// Cancel-safe: a dropped future leaves no lock and no queue entry behind. The clean-up needs a
+    /// [running runtime](crate::Locks#shutdown).
     ///
     /// # Errors
     /// The same errors as [`Lock::acquire`]. After an error, no lock is held. More than [`MAX_LOCKS`](Self::MAX_LOCKS)
@@ -132,7 +133,8 @@ impl AllLocks {
     /// whose locks only overlap may both get `None`.
     ///
     /// # Cancel safety
-    /// Cancel-safe: a dropped future leaves no lock behind.
+    /// Cancel-safe: a dropped future leaves no lock behind. The clean-up needs a
+    /// [running runtime](crate::Locks#shutdown).
     ///
     /// # Errors
     /// The same errors as [`acquire`](Self::acquire), except `TimedOut`.
@@ -144,7 +146,8 @@ impl AllLocks {
     /// Waits for all locks, runs `body`, and releases them. If one of them is lost, `body` is dropped.
     ///
     /// # Cancel safety
-    /// If the future is dropped, `body` is dropped as well, and the locks are released in the background.
+    /// If the future is dropped, `body` is dropped as well, and the locks are released in the background, which needs a
+    /// [running runtime](crate::Locks#shutdown).
     ///
     /// # Errors
     /// The same errors as [`Lock::run`].

@@ -67,7 +67,8 @@ impl AnyLock {
     /// `op_timeout` after the grant.
     ///
     /// # Cancel safety
-    /// Cancel-safe: a dropped future leaves no lock and no queue entry behind.
+    /// Cancel-safe: a dropped future leaves no lock and no queue entry behind. The clean-up needs a
+    /// [running runtime](crate::Locks#shutdown).
     ///
     /// # Errors
     /// The same errors as [`Lock::acquire`]. No locks, more than [`MAX_LOCKS`](Self::MAX_LOCKS), or a lock of another
@@ -131,7 +132,8 @@ impl AnyLock {
     /// unfinished releases of them, for `op_timeout` at most. It then takes the first lock that such a release frees.
     ///
     /// # Cancel safety
-    /// Cancel-safe: a dropped future leaves no lock behind.
+    /// Cancel-safe: a dropped future leaves no lock behind. The clean-up needs a
+    /// [running runtime](crate::Locks#shutdown).
     ///
     /// # Errors
     /// The same errors as [`acquire`](Self::acquire), except `TimedOut`. If the request for one lock fails, the later

@@ -163,7 +163,7 @@ impl Task {
         self.stop.cancel();
     }
 
-    pub(super) async fn ended(&self) {
+    pub(crate) async fn ended(&self) {
         let mut state = self.state.clone();
         while state.changed().await.is_ok() {}
     }
@@ -189,6 +189,15 @@ impl Control {
 
     pub(crate) fn unless_stopped<F: Future>(&self, future: F) -> impl Future<Output = Option<F::Output>> {
         self.stop.run_until_cancelled(future)
+    }
+
+    /// Waits for a `step` in the store. Once the task must stop, the step has only the time that the calls of a
+    /// shutdown share (rule T9).
+    pub(crate) async fn wait_for_store<F: Future + Unpin>(&self, key: &LockKey, mut step: F) -> Option<F::Output> {
+        match self.stop.run_until_cancelled(&mut step).await {
+            None => self.locks.0.store.shutdown.wait(Some(key), step).await,
+            output => output,
+        }
     }
 
     /// Returns early if the task must stop, and fails if the client is closed.

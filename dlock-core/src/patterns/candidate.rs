@@ -148,7 +148,7 @@ impl Election {
 }
 
 /// A candidate in the background: see [`Election::spawn`]. Dropping the last clone stops the work, and resigns in the
-/// background.
+/// background, which needs a [running runtime](crate::Locks#shutdown).
 #[derive(Clone, Debug)]
 #[must_use = "dropping the last handle leaves the election"]
 #[non_exhaustive]
@@ -209,11 +209,11 @@ impl Candidate {
     /// Drops the work, then lets the next candidate lead, and leaves the election. This applies to all clones.
     ///
     /// When the call returns, a standby has also left the store's queue, so the process may exit without
-    /// [`close`](crate::Locks::close). During an outage, a standby waits for `op_timeout` at most. It then logs a
-    /// warning, returns `Ok`, and keeps trying in the background.
+    /// [`close`](crate::Locks::close). During an outage, all calls of a [shutdown](crate::Locks#shutdown) together wait
+    /// for about one `op_timeout`. A standby then logs a warning, returns `Ok`, and keeps trying in the background.
     ///
     /// # Cancel safety
-    /// Cancel-safe: a call that has started is completed in the background.
+    /// Cancel-safe: a call that has started is completed in the background, as long as the runtime runs.
     ///
     /// # Errors
     /// The error that has ended the candidate earlier, or one of [`Leadership::resign`](crate::Leadership::resign).
@@ -225,8 +225,8 @@ impl Candidate {
     /// Like [`resign`](Self::resign), but lets the work finish its batch first. The work learns of the call from
     /// [`Held::is_resigning`] or [`Held::resigning`], and should then return. After `limit`, it is dropped.
     ///
-    /// `limit` also shortens a standby's wait during an outage, but not below 250 ms. A leader's release follows its
-    /// work, and may take `op_timeout` more.
+    /// `limit` also shortens a standby's wait during an outage, but a healthy store has at least 250 ms. A leader's
+    /// release follows its work, and may take `op_timeout` more.
     ///
     /// # Cancel safety
     /// If the future is dropped, the candidate still leaves when its work returns, but `limit` no longer applies.

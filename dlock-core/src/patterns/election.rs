@@ -103,7 +103,9 @@ impl Election {
     /// Waits until this candidate is the leader, also through outages of the store. `address` is what observers see.
     ///
     /// # Cancel safety
-    /// Cancel-safe: a dropped future is no longer a candidate.
+    /// Cancel-safe: a dropped future leaves the queue in the background, which needs a
+    /// [running runtime](Locks#shutdown). So if a `select!` ends the campaign at shutdown, await [`Locks::close`] next.
+    /// Otherwise, the store may elect the process after its exit, and nobody leads until that lease expires.
     ///
     /// # Errors
     /// The same errors as [`Lock::acquire`], except `TimedOut` and `Unavailable`. So a wrong password fails
@@ -166,7 +168,8 @@ impl Election {
     /// fails.
     ///
     /// # Cancel safety
-    /// If the future is dropped, `body` is dropped as well, and the leader resigns in the background.
+    /// If the future is dropped, `body` is dropped as well, and the leader resigns in the background, which needs a
+    /// [running runtime](crate::Locks#shutdown).
     ///
     /// # Errors
     /// The same errors as [`campaign`](Self::campaign).
@@ -196,7 +199,7 @@ impl Election {
     }
 
     /// Reads who leads. The call does not join the queue. A leader that has crashed is reported until its lease
-    /// expires.
+    /// expires. On ZooKeeper, the result is also `None` while each term ends before its address can be read.
     ///
     /// # Cancel safety
     /// Cancel-safe.
@@ -204,7 +207,7 @@ impl Election {
     /// # Errors
     /// The same errors as [`Locks::inspect`].
     pub async fn leader(&self) -> Result<Option<Leader>> {
-        let holder = self.locks.inspect(&self.lock.0.key).await?.holders.into_iter().next();
+        let holder = self.locks.inspect(&self.lock.0.key).await?.holders.into_iter().find(|holder| !holder.has_left);
         Ok(holder.map(|holder| Leader {
             address: holder.label.as_deref().map(label::unescape).unwrap_or_default(),
             token: holder.token,
@@ -251,7 +254,8 @@ pub(crate) fn log_resignation(resigned: Result<()>) {
     }
 }
 
-/// The term of a leader. Stop leading when it is [`lost`](Held::lost). Dropping this value resigns in the background.
+/// The term of a leader. Stop leading when it is [`lost`](Held::lost). Dropping this value resigns in the background,
+/// which needs a [running runtime](crate::Locks#shutdown).
 #[derive(Debug)]
 #[must_use = "dropping this value resigns"]
 #[non_exhaustive]
@@ -279,6 +283,7 @@ impl Leadership {
     fn begin(guard: LockGuard, lock: &Lock) -> Self {
         let metrics = guard.store().metrics.of_group(lock.0.group);
         let term = Term { key: guard.key().clone(), token: guard.token(), metrics, process: Process::current() };
+        guard.mark_as_term();
         metrics.term_began();
         tracing::info!(key = %term.key, token = %term.token, "the leader's term has begun");
         Self(guard, term)
@@ -289,7 +294,8 @@ impl Leadership {
         self.0.held()
     }
 
-    /// Lets the next candidate lead.
+    /// Lets the next candidate lead. During an outage, all calls of a [shutdown](Locks#shutdown) together wait for
+    /// about one `op_timeout`.
     ///
     /// # Cancel safety
     /// The same as for [`LockGuard::release`].

@@ -71,7 +71,8 @@ impl Scope {
     /// leaves the queue, and joins it again at the next poll.
     ///
     /// # Cancel safety
-    /// Cancel-safe: a dropped future leaves no lock and no queue entry behind.
+    /// Cancel-safe: a dropped future leaves no lock and no queue entry behind. The clean-up needs a
+    /// [running runtime](crate::Locks#shutdown).
     ///
     /// # Errors
     /// The same errors as [`Lock::acquire`], and:
@@ -108,7 +109,8 @@ impl Scope {
     /// Acquires a lock, runs `body`, and gives the lock back: see [`Lock::run`].
     ///
     /// # Cancel safety
-    /// If the future is dropped, `body` is dropped as well, and the lock is given back in the background.
+    /// If the future is dropped, `body` is dropped as well, and the lock is given back in the background, which needs a
+    /// [running runtime](crate::Locks#shutdown).
     ///
     /// # Errors
     /// The same errors as [`acquire`](Self::acquire), and [`LeaseLost`](ErrorKind::LeaseLost) if the lock was lost

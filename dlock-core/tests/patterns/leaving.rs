@@ -185,8 +185,8 @@ async fn shutdown_of_several_standbys_and_their_client_waits_for_an_outage_only_
 }
 
 #[tokio::test(start_paused = true)]
-async fn close_has_its_whole_time_after_a_short_wait_or_an_earlier_outage() {
-    for end in [End::ResignWithin(SECOND), End::Resign] {
+async fn close_has_the_rest_of_the_time_after_a_short_wait_and_all_of_it_after_an_earlier_outage() {
+    for (end, expected) in [(End::ResignWithin(SECOND), OP_TIMEOUT - SECOND), (End::Resign, OP_TIMEOUT)] {
         let world = World::new();
         let _leaders = world.other.all(["a", "b"]).acquire().await.unwrap();
         let locks = client(&world.memory);
@@ -203,7 +203,7 @@ async fn close_has_its_whole_time_after_a_short_wait_or_an_earlier_outage() {
         }
         drop(waiter);
         let (_, took) = world.timed(locks.close()).await;
-        assert!(took >= OP_TIMEOUT, "{end:?}: {took:?}");
+        assert!(took >= expected && took < expected + SECOND / 2, "{end:?}: {took:?}");
     }
 }
 

@@ -25,6 +25,7 @@ mod prefixes;
 mod schedules;
 mod secrets;
 mod service;
+mod shutdown;
 mod spawned;
 #[cfg(feature = "calendar")]
 mod steering;
@@ -32,6 +33,7 @@ mod steering;
 mod support;
 mod tickets;
 mod twice;
+mod unclosed;
 mod unknown_errors;
 mod watched;
 

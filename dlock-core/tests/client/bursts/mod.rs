@@ -423,8 +423,8 @@ async fn close_takes_no_longer_in_an_outage_if_the_client_holds_many_locks() {
             server.is_silent.store(true, Ordering::SeqCst);
             let began = locks.clock().now();
             assert_eq!(locks.close().await.unwrap_err().kind(), ErrorKind::Unavailable);
-            // The client waits for the releases, and then for their repetitions.
-            assert_eq!(locks.clock().now().since(began), 2 * OP_TIMEOUT, "{count} locks");
+            // The client waits for the releases, and then gives their repetitions the time for one response.
+            assert_eq!(locks.clock().now().since(began), OP_TIMEOUT + Duration::from_millis(250), "{count} locks");
         })
         .await;
     }

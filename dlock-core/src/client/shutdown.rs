@@ -1,0 +1,159 @@
+//! [`Shutdown`]: decides how long the calls of a shutdown wait for the store (rule T9).
+//!
+//! A program may call `resign` or `stop` for many keys in turn, and then `close`. Each call has a time limit of its
+//! own, but in an outage these limits would add up, and exceed the grace period of the process. So the calls share one
+//! `op_timeout`, which begins with the oldest wait whose release or withdrawal is still pending.
+
+use super::cleanups::Cleanups;
+use super::machine::FIRST_ANSWER;
+use super::store::Store;
+use crate::{BoxFuture, Clock, Effect, Error, ErrorKind, Lifetime, LockKey, Moment, Result, locked};
+use futures_util::FutureExt;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+/// It does not keep the client alive.
+pub(crate) struct Shutdown {
+    cleanups: Cleanups,
+    clock: Clock,
+    op_timeout: Duration,
+    /// Whether the client has counted a failure since the store's last answer.
+    is_failing: AtomicBool,
+    state: Mutex<ShutdownState>,
+}
+
+#[derive(Default)]
+struct ShutdownState {
+    /// The first wait since the store has begun to fail. A request that never reaches the store needs no withdrawal, so
+    /// the wait for its end leaves no pending cleanup.
+    first_wait_in_outage: Option<Moment>,
+    extension: Option<Extension>,
+}
+
+/// The time for one response, which all calls share after their `op_timeout`, because only some keys may be stuck.
+#[derive(Clone, Copy)]
+struct Extension {
+    ends: Moment,
+    /// [`Cleanups::progress`] at its beginning.
+    progress: u64,
+}
+
+impl Shutdown {
+    pub(super) fn new(cleanups: Cleanups, clock: Clock, op_timeout: Duration) -> Arc<Self> {
+        Arc::new(Self { cleanups, clock, op_timeout, is_failing: AtomicBool::new(false), state: Mutex::default() })
+    }
+
+    pub(super) fn store_has_failed(&self) {
+        self.is_failing.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn store_has_answered(&self) {
+        if self.is_failing.load(Ordering::Relaxed) {
+            let mut state = locked(&self.state);
+            self.is_failing.store(false, Ordering::Relaxed);
+            state.first_wait_in_outage = None;
+        }
+    }
+
+    /// Gives the next wait the time for one response, even if earlier calls have used up the shared time.
+    pub(super) fn allow_one_response(&self) {
+        locked(&self.state).extension = None;
+    }
+
+    /// Waits for a `step` that has its own time limit, and that ends the cleanups of `key`, or else of all keys.
+    /// Returns `None` if earlier calls have used up the shared time.
+    pub(crate) async fn wait<F: Future>(&self, key: Option<&LockKey>, step: F) -> Option<F::Output> {
+        let began = self.clock.now();
+        self.begin_wait(key, began);
+        let mut step = pin!(step);
+        loop {
+            let limit = self.limit(began);
+            if limit <= self.clock.now() {
+                return step.now_or_never();
+            }
+            if let Some(output) = self.clock.timeout_at(limit, &mut step).await {
+                return Some(output);
+            }
+        }
+    }
+
+    fn begin_wait(&self, key: Option<&LockKey>, now: Moment) {
+        self.cleanups.mark_awaited(key, now);
+        let mut state = locked(&self.state);
+        if self.is_failing.load(Ordering::Relaxed) {
+            state.first_wait_in_outage.get_or_insert(now);
+        }
+    }
+
+    /// The present limit of a wait that has begun at `began`.
+    fn limit(&self, began: Moment) -> Moment {
+        let awaited_since = self.cleanups.awaited_since();
+        let progress = self.cleanups.progress();
+        let mut state = locked(&self.state);
+        let first_wait = awaited_since.into_iter().chain(state.first_wait_in_outage).min().unwrap_or(began);
+        if first_wait >= began {
+            return Moment::MAX;
+        }
+        let now = self.clock.now();
+        if now < first_wait + self.op_timeout {
+            return first_wait + self.op_timeout;
+        }
+        // In an outage, cleanups also end, because they give up.
+        let is_failing = self.is_failing.load(Ordering::Relaxed);
+        state
+            .extension
+            .take_if(|last| now >= last.ends + self.op_timeout || (last.progress != progress && !is_failing));
+        state.extension.get_or_insert(Extension { ends: now + FIRST_ANSWER, progress }).ends
+    }
+}
+
+impl Store {
+    /// Like [`Shutdown::wait`], for releases. If the shared time is over, they continue in the background.
+    pub(crate) async fn release_at_shutdown(
+        &self,
+        key: Option<&LockKey>,
+        mut releases: BoxFuture<Result<()>>,
+    ) -> Result<()> {
+        if let Some(released) = self.shutdown.wait(key, &mut releases).await {
+            return released;
+        }
+        self.calls.in_background(releases);
+        Err(self.unconfirmed().with_backend(self.backend.name()).during("release", key))
+    }
+
+    /// The last steps of `close`: waits for the calls in flight, and then closes the backend unless `keeps_locks`.
+    pub(super) async fn finish_shutdown(&self, keeps_locks: bool) -> Result<()> {
+        let op_timeout = self.settings.op_timeout;
+        let progress = self.cleanups.progress();
+        // If a call is still running after this wait, its entry stays in the store until it expires.
+        self.calls.tracker.close();
+        let calls = self.clock.timeout_at(self.clock.now() + op_timeout, self.calls.tracker.wait());
+        let have_ended = self.shutdown.wait(None, calls).await.flatten().is_some();
+        let is_down = !have_ended && self.cleanups.progress() == progress;
+        if keeps_locks {
+            // The renewals need the connections, and closing a session would free its locks.
+            return Ok(());
+        }
+        self.end_later_tries().await;
+        // The end of a session frees all its entries, so it is worth a short wait even in an outage.
+        let limit = if is_down { self.clock.now() + FIRST_ANSWER.max(op_timeout / 5) } else { Moment::MAX };
+        let backend = self.backend.clone();
+        let mut close = async move { backend.close().await }.boxed();
+        if let Some(closed) = self.clock.timeout_at(limit, &mut close).await {
+            return closed;
+        }
+        self.runtime().spawn(close);
+        match self.backend.capabilities().lifetime {
+            Lifetime::Session => Err(self.unconfirmed()),
+            Lifetime::Lease => Ok(()),
+        }
+    }
+
+    fn unconfirmed(&self) -> Error {
+        let message = "the store has not responded within op_timeout; if the process exits now, others may wait until \
+                       its leases expire";
+        self.locate(Error::new(ErrorKind::Unavailable, message).with_effect(Effect::Unknown))
+    }
+}
