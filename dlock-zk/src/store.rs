@@ -70,8 +70,7 @@ pub struct ZkStore {
 }
 
 /// How many bytes the paths of one session's nodes may have. The server writes them all into the transaction that ends
-/// the session, and can't start again if that exceeds `jute.maxbuffer`, 1 MB by default
-/// (<https://issues.apache.org/jira/browse/ZOOKEEPER-4306>).
+/// the session, and can't start again if that exceeds `jute.maxbuffer`, 1 MB by default (<https://issues.apache.org/jira/browse/ZOOKEEPER-4306>).
 const PATH_BYTES_PER_SESSION: usize = 500_000;
 
 /// The most bytes that a node's own name adds to its folder's path in that transaction.

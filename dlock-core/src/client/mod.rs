@@ -160,7 +160,7 @@ impl Client {
         }
         self.capabilities.get_or_init(|| {
             let capabilities = self.store.backend.capabilities();
-            // The memory store ends with the process, so its capabilities say nothing about a dead holder.
+            // The memory store never sees a process die, because it ends with that process.
             if capabilities.death_seen_within.is_none() && self.store.backend.name() != "memory" {
                 self.store.cleanups.exit_warning().is_needed.set();
             }

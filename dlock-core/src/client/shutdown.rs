@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// It does not keep the client alive.
+/// The time that the calls of one client share. This value does not keep the client alive.
 pub(crate) struct Shutdown {
     cleanups: Cleanups,
     clock: Clock,

@@ -4,7 +4,7 @@
 use crate::events;
 use crate::support::{Hooked, SECOND, Step, poll_once, queued};
 use dlock_core::memory::Memory;
-use dlock_core::{Error, LockBackend, Locks, blocking};
+use dlock_core::{Error, ErrorKind, LockBackend, Locks, blocking};
 use futures_util::FutureExt;
 use std::future::pending;
 use std::sync::Arc;
@@ -179,8 +179,8 @@ fn client_on_its_own_thread_warns_at_the_end_of_the_runtime_that_has_created_it(
         let mut backend = Hooked::new(|step, request| match step {
             Step::Wait => {
                 let cancel = request.cancel().clone();
-                async move { cancel.fired().map(|()| Err(Error::new(dlock_core::ErrorKind::Unavailable, "lost"))).await }
-                    .boxed()
+                let lost = Error::new(ErrorKind::Unavailable, "the connection was lost");
+                async move { cancel.fired().map(|()| Err(lost)).await }.boxed()
             }
             Step::Withdraw => pending().boxed(),
             _ => async { Ok(()) }.boxed(),

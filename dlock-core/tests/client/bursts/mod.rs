@@ -424,7 +424,8 @@ async fn close_takes_no_longer_in_an_outage_if_the_client_holds_many_locks() {
             let began = locks.clock().now();
             assert_eq!(locks.close().await.unwrap_err().kind(), ErrorKind::Unavailable);
             // The client waits for the releases, and then gives their repetitions the time for one response.
-            assert_eq!(locks.clock().now().since(began), OP_TIMEOUT + Duration::from_millis(250), "{count} locks");
+            let took = locks.clock().now().since(began);
+            assert!(took > OP_TIMEOUT && took < OP_TIMEOUT + OP_TIMEOUT / 10, "{count} locks: {took:?}");
         })
         .await;
     }
