@@ -183,6 +183,8 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     /// Returns the state of the lock, with the fields that [`InspectFields`] declares. Expired holders and
     /// waiters are not included. Without a queue, set [`LockInfo::waiters`] to `None`, also after [`LockInfo::free`].
     ///
+    /// A lock that has a holder at every moment of the call is shown as held, even if its holders change meanwhile.
+    ///
     /// # Cancel safety
     /// Cancel-safe.
     ///

@@ -51,6 +51,11 @@ use std::time::Duration;
 /// **Timeouts.** The methods wait for replies without a timeout. [`SessionBackend`] drops the future of a method that
 /// takes too long. The store may still carry out a request after its future is dropped.
 ///
+/// **Silent connections.** A connection can stop carrying data without ever breaking, for example if a firewall forgets
+/// it. A dropped future is the only sign of that. So if a future is dropped while the connection has answered nothing
+/// for a while, replace the connection, and end its watches. Otherwise, every retry, withdrawal and keep-alive waits on
+/// the same connection. Pings of the driver also work, if they close a silent connection within about `op_timeout`.
+///
 /// **Errors.** [`Effect::NotApplied`](crate::Effect::NotApplied) means that the call has not added an entry, and that
 /// no request in flight can still add one. If the session no longer exists in the store, return
 /// [`Unavailable`](crate::ErrorKind::Unavailable) and make [`ended`](Self::ended) resolve. The client then opens a new
@@ -67,6 +72,28 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
     const NAME: &'static str;
 
     /// The store's capabilities with the default server configuration.
+    ///
+    /// [`SessionBackend`] provides shared locks, permits, the order of the queue and fence floors. It passes these
+    /// capabilities on unchanged, so declare them here:
+    ///
+    /// ```
+    /// use dlock_core::backend::{Capabilities, InspectFields, Lifetime, Wake};
+    ///
+    /// const CAPABILITIES: Capabilities = Capabilities {
+    ///     lifetime: Lifetime::Session,
+    ///     shared: true,
+    ///     permits: true,
+    ///     fifo: true,
+    ///     fence_floor: true,
+    ///     wake: Wake::Event,
+    ///     shows: InspectFields { label: true, since: true, waiters: true, remaining: false },
+    ///     ..Capabilities::BASE
+    /// };
+    /// ```
+    ///
+    /// `label` and `since` need the [`EntryMetadata`] in each entry. Set `remaining` if [`inspect`](Self::inspect)
+    /// fills it. `ttl`, `expires_after_ttls` and `lateness` describe the server's sessions. `leases_survive_restart`
+    /// and `token_survives.restart` say whether sessions and revisions survive its restart.
     const CAPABILITIES: Capabilities;
 
     /// Connects to the servers that a URL specifies.
@@ -101,7 +128,10 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
     /// Ends a session and deletes its entries. Succeeds even if the session has already ended.
     async fn end(&self, session: &Self::Session) -> Result<()>;
 
-    /// See [`LockBackend::notes`](crate::LockBackend::notes).
+    /// See [`LockBackend::notes`](crate::LockBackend::notes). A note belongs to no session.
+    ///
+    /// If the store's keys are paths, keep each note under [`EntryNames::note`]. To list notes, read all keys that
+    /// begin with [`EntryNames::entry_prefix`], and keep those for which [`EntryNames::read_note`] returns a name.
     fn notes(&self) -> Option<&dyn NoteStore> {
         None
     }
@@ -126,6 +156,9 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
     ///
     /// If `is_repeated` is `true`, an earlier call may have added the entry, and this call must not add a second one.
     /// An existing entry keeps its revision and its place in the queue.
+    ///
+    /// If a request can overtake an earlier one, each addition must compare the session's marker key in the same
+    /// transaction. [`withdraw`](Self::withdraw) explains that key.
     async fn enqueue(
         &self,
         session: &Self::Session,
@@ -137,7 +170,7 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
     /// every field of [`Capabilities::shows`]. [`Queue::info`] fills all of them except `remaining`.
     ///
     /// If `is_repeated` is `true`, an earlier call may have added the entry. If that entry exists and holds the lock,
-    /// return it instead of adding another.
+    /// return it instead of adding another. Like [`enqueue`](Self::enqueue), it must compare the marker key.
     async fn try_enqueue(&self, session: &Self::Session, request: &Request, is_repeated: bool) -> Result<TryEnqueue>;
 
     /// Reads the queue of a lock. The result must include every entry that the session has added. It must not include
@@ -150,8 +183,10 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
     /// - If one of the entries is already gone, return the current queue or a future that resolves immediately.
     /// - The watch must not miss a deletion that happens while it is being set up.
     /// - For a held lock, `queue` contains only the watched entry, and `queue.revision` is the revision that created
-    ///   it. The store may have discarded its history since then. The watch must work anyway. The store may also have
-    ///   been restored from a backup without the entry, and have reached any revision since.
+    ///   it. The store may have been restored from a backup without the entry, and have reached any revision since.
+    /// - The store may have compacted its history since `queue.revision`, and the watch must work anyway. etcd cancels
+    ///   a watch that starts at a compacted revision, but leaves its stream open. So start at the present, and return
+    ///   the queue from a read after that. If the server cancels a watch, the future must resolve.
     /// - The future must also resolve if the watch loses its connection.
     /// - The future should also resolve when an entry is [moved](Self::move_entry). Otherwise, a waiter may see the end
     ///   of a finished job 30 s late.
@@ -176,7 +211,15 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
     ///
     /// **If the future returns `true`, the caller may take the lock without another read**. So it must prove that the
     /// first change of these two entries since the returned queue has deleted `ahead`, and has left `own` alone.
-    /// `false` is always safe. Return it if an event may be missing or out of order, as after a new connection.
+    /// `false` is always safe. Return it if an event may be missing or out of order, as after a new connection or a
+    /// compaction. Also return it if `ahead` has only [moved](Self::move_entry), or if one change has deleted both.
+    ///
+    /// That proof is enough, because no entry is ever added in front of another. The caller relies on it only if the
+    /// returned queue begins with `ahead` and `own`. So when `ahead` was deleted, `own` existed and became the first
+    /// entry, which is all that a read would show.
+    ///
+    /// The events of both entries must arrive in the order of the changes. If the store orders only the events of one
+    /// watch, cover both entries with one watch. Don't implement this method behind a proxy that merges watches.
     async fn watch_hand_over(
         &self,
         _session: &Self::Session,
@@ -197,10 +240,28 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
     // Rule R3.
     /// Deletes the request's entry if it exists. An earlier call that is still in flight must not add the entry
     /// afterwards.
+    ///
+    /// A store that carries out the requests of a session in order gets that for free. Other stores give each session
+    /// a marker key, such as [`EntryNames::mark`], and use it in three steps:
+    ///
+    /// 1. `withdraw` rewrites the marker in the transaction that deletes the entry, even if there is no entry.
+    ///    [`break_lock`](Self::break_lock) does the same with the marker of the entry's session.
+    /// 2. **Each addition of an entry compares the marker** with the revision that the client knew when it sent the
+    ///    request. So a late addition fails. Without this comparison, the marker has no effect.
+    /// 3. If that comparison fails while the call is still running, another request was withdrawn. The call then reads
+    ///    the marker's new revision, and tries again.
+    ///
+    /// The marker belongs to its session, but is no entry, so [`entries`](Self::entries) leaves it out.
     async fn withdraw(&self, session: &Self::Session, request: &Request) -> Result<()>;
 
     /// Returns the lock's state, including every field listed in [`Capabilities::shows`]. `session` is one of the
     /// client's open sessions, if there is one.
+    ///
+    /// A holder's `remaining` is the time that its session has left. It may be rounded down, but by no more than
+    /// [`TtlRange::step`](crate::backend::TtlRange::step) and [`Capabilities::lateness`]. Never round it up.
+    ///
+    /// If the details of an entry need a second request, the entry may be gone by then, and a newer one may hold the
+    /// lock. So never report the lock as free because all entries of an earlier listing have vanished.
     async fn inspect(&self, session: Option<&Self::Session>, key: &LockKey) -> Result<LockInfo>;
 
     /// Lists the keys that begin with `prefix` and may have a holder or a waiter. A key may appear more than once.
