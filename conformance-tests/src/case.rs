@@ -1,17 +1,16 @@
 //! [`Case`], and the list of all cases.
 
-use crate::Fault;
 use crate::context::CaseContext;
+use crate::hooks::NO_RECORDS;
 use crate::step::Step;
-use crate::unchecked::{Gap, does_not_apply, stop};
+use crate::unchecked::Gap;
+use crate::{Fault, Harness};
 use dlock_core::backend::{Capabilities, Lifetime, Wake};
 use futures_util::future::LocalBoxFuture;
 use std::time::Duration;
 
 /// Stores whose clocks have a resolution of seconds stay below this limit.
 const QUICK_EXPIRY: Duration = Duration::from_secs(12);
-
-const NO_RECORDS: &str = "no record store";
 
 /// A test of one requirement. It panics if the backend does not meet the requirement.
 #[derive(Clone, Copy, Debug)]
@@ -41,7 +40,8 @@ pub(crate) enum Flag {
 /// What a case requires of the backend or the harness.
 ///
 /// Require a capability only if no assertion works without it. Otherwise, put the assertions that need it into an `if`,
-/// because most backends of other authors have few capabilities.
+/// because most backends of other authors have few capabilities. If only some assertions need a fault, put them into
+/// `if context.can_check(…)`, which reports them if the harness lacks that fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Requirement {
     Shared,
@@ -68,15 +68,26 @@ pub(crate) enum Requirement {
     QuickExpiry,
     /// The suite can make a client crash.
     Crash,
-    /// The backend may be a `RecordBackend`. Only a connected client shows whether it is: see
-    /// [`stop_unless_it_has_records`].
+    /// The backend may be a `RecordBackend`. Only a connected client shows whether it is.
     Records,
     /// The harness supports this [`Fault`].
     Can(Fault),
 }
 
 impl Requirement {
-    fn missing(self, capabilities: &Capabilities, faults: &[Fault]) -> Option<(Gap, String)> {
+    /// Returns why not all of these requirements are met, or `None` if they are.
+    pub(crate) fn first_missing(
+        requirements: &[Self],
+        capabilities: &Capabilities,
+        harness: &dyn Harness,
+    ) -> Option<(Gap, String)> {
+        // A check that does not apply needs no fault.
+        let missing = requirements.iter().filter_map(|requirement| requirement.missing(capabilities, harness));
+        missing.min_by_key(|(gap, _)| *gap)
+    }
+
+    fn missing(self, capabilities: &Capabilities, harness: &dyn Harness) -> Option<(Gap, String)> {
+        let faults = harness.faults();
         let has_session = capabilities.lifetime == Lifetime::Session;
         let survives = capabilities.token_survives;
         let (is_met, reason) = match self {
@@ -96,31 +107,27 @@ impl Requirement {
             Requirement::TokensSurviveRestart => (survives.restart, "tokens do not survive a restart"),
             Requirement::TokensSurviveLoss => (survives.data_loss, "tokens do not survive the loss of all data"),
             Requirement::QuickExpiry => return None,
-            Requirement::Crash if has_session => return Requirement::Can(Fault::Death).missing(capabilities, faults),
+            Requirement::Crash if has_session => return Requirement::Can(Fault::Death).missing(capabilities, harness),
             Requirement::Crash => return None,
             Requirement::Records => (!has_session, NO_RECORDS),
+            Requirement::Can(fault) if fault.is_offered_by(faults) => return None,
             // `start` decides whether the harness lacks this fault, or can't have it.
-            Requirement::Can(Fault::RecordStore) => (!has_session || faults.contains(&Fault::RecordStore), NO_RECORDS),
-            Requirement::Can(Fault::LateRequests) if !Fault::LateRequests.is_offered_by(faults) => {
+            Requirement::Can(Fault::RecordStore) => (!has_session, NO_RECORDS),
+            Requirement::Can(fault) if harness.impossible_faults().contains(&fault) => {
+                return Some((Gap::NotApplicable, format!("the store can't have Fault::{fault:?}")));
+            }
+            Requirement::Can(Fault::LateRequests) => {
                 let advice = "add Fault::Proxy to the harness; without a server, add Fault::LateRequests if a request \
                               can outlast its caller";
                 return Some((Gap::NotChecked, advice.to_owned()));
             }
-            Requirement::Can(fault) => {
-                return (!fault.is_offered_by(faults))
-                    .then(|| (Gap::NotChecked, format!("add Fault::{fault:?} to the harness")));
+            Requirement::Can(Fault::Twice) => {
+                let advice = "add Fault::Twice to the harness, if Framing::can_repeat is true for its proxy";
+                return Some((Gap::NotChecked, advice.to_owned()));
             }
+            Requirement::Can(fault) => return Some((Gap::NotChecked, format!("add Fault::{fault:?} to the harness"))),
         };
         (!is_met).then(|| (Gap::NotApplicable, reason.to_owned()))
-    }
-}
-
-/// Ends the case as not applicable, unless the backend is a `RecordBackend` or wraps one.
-pub(crate) async fn stop_unless_it_has_records(context: &CaseContext) {
-    // `LockBackend` hides the type, and a backend from scratch can have the same capabilities. Only `Debug` shows the
-    // difference.
-    if !context.can(Fault::RecordStore) && !format!("{:?}", context.client().await).contains("RecordBackend") {
-        does_not_apply(NO_RECORDS);
     }
 }
 
@@ -130,21 +137,19 @@ pub(crate) fn start(
     requirements: &'static [Requirement],
     run: fn(CaseContext) -> LocalBoxFuture<'static, ()>,
 ) -> LocalBoxFuture<'static, ()> {
-    if context.can(Fault::RecordStore) || !requirements.contains(&Requirement::Can(Fault::RecordStore)) {
+    if !requirements.contains(&Requirement::Can(Fault::RecordStore)) {
         return run(context);
     }
     Box::pin(async move {
-        stop_unless_it_has_records(&context).await;
-        stop("add Fault::RecordStore to the harness")
+        context.stop_without_record_store().await;
+        run(context).await;
     })
 }
 
 impl Case {
     /// Returns why the case can't run, or `None` if it can.
-    pub(crate) fn missing(&self, capabilities: &Capabilities, faults: &[Fault]) -> Option<(Gap, String)> {
-        // A case that does not apply needs no fault.
-        let missing = self.requirements.iter().filter_map(|requirement| requirement.missing(capabilities, faults));
-        missing.min_by_key(|(gap, _)| *gap)
+    pub(crate) fn missing(&self, capabilities: &Capabilities, harness: &dyn Harness) -> Option<(Gap, String)> {
+        Requirement::first_missing(self.requirements, capabilities, harness)
     }
 
     /// Whether the case takes minutes on a store with these capabilities.
@@ -232,6 +237,7 @@ pub fn cases() -> Vec<Case> {
         crate::cases::modes::CASES,
         crate::cases::permits::CASES,
         crate::cases::inspect::CASES,
+        crate::cases::busy_reads::CASES,
         crate::cases::extremes::CASES,
         crate::cases::sequences::CASES,
         crate::cases::parking::CASES,

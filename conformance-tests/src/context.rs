@@ -3,14 +3,16 @@
 pub(crate) use crate::delay::{Must, OrFail, PATIENCE, STALL, STEADY, check_time, eventually, in_time, retry, within};
 pub(crate) use crate::waiter::{Granted, Waiting, wait_for, wait_through_faults};
 
-use crate::delay::{failed, failed_in, lost};
+use crate::delay::{failed, failed_in, late};
 use crate::failure::Failure;
 use crate::proxy::Requests;
 use crate::step::Step;
-use crate::unchecked::does_not_apply;
-use crate::{Fault, Harness, Proxy};
+use crate::unchecked::{does_not_apply, not_checked};
+use crate::{Harness, Proxy};
 use dlock_core::backend::{Attempt, Capabilities, Lease, Lifetime, LockBackend, Release, Request, Wake};
-use dlock_core::{Clock, HolderId, HolderInfo, LockInfo, LockKey, Locks, LocksBuilder, LostCause, Moment, Result, Ttl};
+use dlock_core::{
+    Clock, Error, HolderId, HolderInfo, LockInfo, LockKey, Locks, LocksBuilder, LostCause, Moment, Result, Ttl,
+};
 use futures_util::TryStreamExt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -206,13 +208,9 @@ impl CaseContext {
         self.capabilities.expires_within(ttl) + self.hand_over_limit()
     }
 
-    pub(crate) fn can(&self, fault: Fault) -> bool {
-        fault.is_offered_by(self.harness.faults())
-    }
-
     /// Whether waiters get the lock in the order that `inspect` shows.
     pub(crate) fn shows_order(&self) -> bool {
-        self.capabilities.fifo && self.capabilities.shows.waiters
+        self.capabilities.fifo && can_check_the_queue(&self.capabilities)
     }
 
     /// Like [`queued`](Self::queued), for a case that relies on the order of the queue. If the store can't list its
@@ -305,7 +303,16 @@ pub(crate) async fn list(client: &Client, prefix: &str) -> Vec<LockInfo> {
     answered("list", || client.list(prefix).try_collect()).or_fail(format!("list of {prefix:?}")).await
 }
 
+/// Whether `inspect` shows the waiters. If the backend has a queue that it does not show, the run reports that.
+pub(crate) fn can_check_the_queue(capabilities: &Capabilities) -> bool {
+    if capabilities.fifo && !capabilities.shows.waiters {
+        not_checked("the entries of the queue; show the waiters in inspect");
+    }
+    capabilities.shows.waiters
+}
+
 pub(crate) async fn waiters(client: &Client, key: &LockKey) -> Vec<HolderId> {
+    can_check_the_queue(&client.capabilities());
     let waiters = inspect(client, key).await.waiters.unwrap_or_default();
     waiters.into_iter().map(|waiter| waiter.id).collect()
 }
@@ -326,10 +333,12 @@ pub(crate) async fn expect_holders(client: &Client, key: &LockKey, leases: &[&Ar
     let mut expected: Vec<_> = leases.iter().map(|lease| lease.holder()).collect();
     seen.sort();
     expected.sort();
-    // A lease from a hand-over may last only a few seconds (rule E6).
-    let is_explained = |lease: &&Arc<dyn Lease>| seen.contains(&lease.holder()) || has_expired(lease);
+    // A lease from a hand-over may last only a few seconds (rule E6), and the case does not renew it. A session is
+    // kept alive, so its end is the loss of a lock.
+    let may_expire = client.capabilities().lifetime == Lifetime::Lease;
+    let is_explained = |lease: &&Arc<dyn Lease>| seen.contains(&lease.holder()) || may_expire && has_expired(lease);
     if seen.len() < expected.len() && seen.iter().all(|id| expected.contains(id)) && leases.iter().all(is_explained) {
-        lost(&format!("a holder of {key} is missing"), LostCause::Expired);
+        late(format!("a holder of {key} is missing, because its lease has expired during the case"));
     }
     if seen != expected {
         Step::ShowHolders.wrong(format!("the holders of {key} are {expected:?}, but another client sees {seen:?}"));
@@ -343,6 +352,7 @@ fn has_expired(lease: &Arc<dyn Lease>) -> bool {
 
 /// Whether the lock has no holders and no waiters.
 pub(crate) async fn is_unused(client: &Client, key: &LockKey) -> bool {
+    can_check_the_queue(&client.capabilities());
     let info = inspect(client, key).await;
     !info.is_held() && info.waiters.is_none_or(|waiters| waiters.is_empty())
 }
@@ -362,6 +372,22 @@ pub(crate) async fn release(lease: &Arc<dyn Lease>) -> Release {
 
 pub(crate) async fn renew(lease: &Arc<dyn Lease>) -> Result<()> {
     answered("renew", || lease.renew(now() + PATIENCE)).await
+}
+
+/// Renews a lease that must still be valid, although its TTL is short.
+pub(crate) async fn renew_in_time(lease: &Arc<dyn Lease>) {
+    if let Err(error) = renew(lease).await {
+        renewal_failed("a renewal", lease, &error);
+    }
+}
+
+/// Fails the case with the error of a renewal that the case itself has made. If the lease has expired, the case may
+/// have called too late.
+pub(crate) fn renewal_failed(what: &str, lease: &Arc<dyn Lease>, error: &Error) -> ! {
+    if error.lost_cause() == Some(LostCause::Expired) && has_expired(lease) {
+        late(format!("{what} ended after the lease's deadline: {}", error.chain()));
+    }
+    failed(what, error)
 }
 
 /// Renews a lease with a short TTL. The renewal may fail only if the lease has expired by then.

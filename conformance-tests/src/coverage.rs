@@ -6,36 +6,56 @@ use std::collections::BTreeMap;
 
 /// The methods of the backend traits for which the suite has no case. None of them grants a lock.
 const WITHOUT_CASE: [&str; 2] = ["diagnose", "liveness_fd"];
+/// The most columns of a line.
+const WIDTH: usize = 120;
 
 /// The cases that have not run, by their names.
 pub(crate) type Skipped = BTreeMap<&'static str, (Gap, String)>;
 
-/// Says what the run has not checked, and what the harness lacks for it.
+/// Gives each reason for an ignored case once, with the number of its cases. Says what the harness lacks.
 pub(crate) fn describe(results: &[CaseResult], skipped: &Skipped) -> String {
-    let mut gaps: BTreeMap<_, _> = skipped.iter().map(|(case, (gap, why))| (*case, (*gap, why.as_str()))).collect();
+    let mut gaps = BTreeMap::new();
+    let mut reasons: BTreeMap<(Gap, &str), usize> = BTreeMap::new();
+    for (case, (gap, why)) in skipped {
+        gaps.insert(*case, *gap);
+        *reasons.entry((*gap, why)).or_default() += 1;
+    }
     for result in results {
-        let Outcome::Ignored(why) = &result.outcome else { continue };
-        gaps.insert(result.case, Gap::of(why));
+        let Outcome::Ignored(text) = &result.outcome else { continue };
+        for (gap, why) in Gap::all_of(text) {
+            gaps.insert(result.case, gap);
+            *reasons.entry((gap, why)).or_default() += 1;
+        }
     }
-    let mut advice: BTreeMap<&str, usize> = BTreeMap::new();
-    for (_, why) in gaps.values().filter(|(gap, _)| *gap == Gap::NotChecked) {
-        *advice.entry(why).or_default() += 1;
+    let mut text = String::new();
+    for ((gap, why), count) in reasons {
+        text += &wrapped(&format!("{} ({count}): {why}", gap.name()));
     }
-    let mut text: String = advice.iter().map(|(why, count)| format!("not checked ({count}): {why}\n")).collect();
     let gap_of = |case: &str| match gaps.get(case) {
-        Some((gap, _)) => Some(*gap),
+        Some(gap) => Some(*gap),
         None if results.iter().any(|result| result.case == case) => None,
         // A filter has left the case out.
         None => Some(Gap::OtherLevel),
     };
-    text += &format!("methods not checked: {}\n", unchecked_methods(gap_of).join(", "));
-    let count = |wanted| gaps.values().filter(|(gap, _)| *gap == wanted).count();
-    format!(
-        "{text}ignored cases: {} not applicable, {} not run at this level, {} not checked\n",
-        count(Gap::NotApplicable),
-        count(Gap::OtherLevel),
-        count(Gap::NotChecked)
-    )
+    text += &wrapped(&format!("methods not checked: {}", unchecked_methods(gap_of).join(", ")));
+    let count = |wanted: Gap| format!("{} {}", gaps.values().filter(|gap| **gap == wanted).count(), wanted.name());
+    let counts = [Gap::NotApplicable, Gap::OtherLevel, Gap::NotChecked].map(count);
+    format!("{text}ignored cases: {}\n", counts.join(", "))
+}
+
+/// Breaks a text into lines of at most [`WIDTH`] columns, and indents all but the first.
+fn wrapped(text: &str) -> String {
+    let mut words = text.split_whitespace();
+    let mut lines = String::new();
+    let mut line = words.next().unwrap_or_default().to_owned();
+    for word in words {
+        if line.chars().count() + 1 + word.chars().count() > WIDTH {
+            lines += &format!("{line}\n");
+            line = "   ".to_owned();
+        }
+        line += &format!(" {word}");
+    }
+    format!("{lines}{line}\n")
 }
 
 /// Returns the methods none of whose cases has a result, except those that the backend lacks.

@@ -2,7 +2,8 @@
 //!
 //! A case fails in one of two ways. A panic means a wrong result, and is final. [`late`] means that a time limit has
 //! run out, which a starved machine may have caused. All waits and all calls that must succeed go through this module,
-//! so no case has to tell the two apart.
+//! so no case has to tell the two apart. The loss of a lock that its client renews is a wrong result, even if the lease
+//! has only expired. Otherwise, a renewal that the client rarely misses would pass at the second try.
 //!
 //! Most waits are not about time: [`within`], [`eventually`] and [`retry`] only tell an event from one that does not
 //! happen. A promise about time is checked by [`in_time`] or [`check_time`].
@@ -10,7 +11,7 @@
 use crate::context::{now, sleep};
 use crate::failure::Failure;
 use crate::step::Step;
-use dlock_core::{Error, ErrorKind, LostCause, Moment, Result};
+use dlock_core::{Error, ErrorKind, LockGuard, LostCause, Moment, Result};
 use futures_util::FutureExt;
 use std::time::Duration;
 
@@ -106,9 +107,20 @@ pub(crate) fn failed_in(step: Step, what: &str, error: &Error) -> ! {
     step.wrong(message)
 }
 
+/// Returns the cause that a guard reports within `promised`, which is at least its TTL, after its lock has ended.
+///
+/// A slow machine can't keep a guard valid for longer, because a client that does not run loses its locks. So that is a
+/// wrong result.
+pub(crate) async fn loss_of(guard: &LockGuard, promised: Duration, what: &str) -> LostCause {
+    let limit = promised + STALL;
+    let _ = tokio::time::timeout(limit, guard.lost()).await;
+    assert!(!guard.is_valid(), "the guard is still valid after {limit:.0?}, so this did not happen: {what}");
+    in_time(Duration::ZERO, what, guard.lost()).await
+}
+
 /// Fails the case with the loss of a lock that had to stay valid.
 pub(crate) fn lost(what: &str, cause: LostCause) -> ! {
-    fail_with(format!("{what}: {cause}"), &Error::lost(cause))
+    panic!("{what}: {cause}")
 }
 
 /// Fails the case with this message. The error says whether a time limit has run out.
@@ -121,7 +133,6 @@ pub(crate) fn fail_with(message: String, error: &Error) -> ! {
 
 fn is_timeout(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::TimedOut)
-        || error.lost_cause() == Some(LostCause::Expired)
 }
 
 /// Checks that a wait for a held lock has ended with `TimedOut`. A short wait is `Unavailable` if the store's answer
@@ -173,9 +184,10 @@ mod tests {
         check_until(now(), true, "a");
         assert!(is_late(async { check_until(now(), false, "a") }).await);
         assert!(!is_late(async { check_until(Moment::MAX, false, "a") }).await);
+        assert!(!is_late(async { lost("a", LostCause::Expired) }).await);
         for (error, expected) in [
             (Error::new(ErrorKind::Unavailable, "no answer in time"), true),
-            (Error::lost(LostCause::Expired), true),
+            (Error::lost(LostCause::Expired), false),
             (Error::lost(LostCause::Revoked), false),
             (Error::new(ErrorKind::Corrupt, "no answer in time"), false),
         ] {

@@ -9,7 +9,7 @@ use crate::runner::is_set;
 use crate::schedule::Turn;
 use crate::starvation::Starvation;
 use crate::step::Step;
-use crate::unchecked::{Gap, Notes};
+use crate::unchecked::{End, Gap, Notes};
 use crate::{Case, CaseResult, Harness, Outcome};
 use dlock_core::backend::{Cancel, Capabilities};
 use futures_util::StreamExt;
@@ -57,13 +57,10 @@ struct Try {
 
 impl Try {
     fn outcome(self, case: &Case) -> Outcome {
-        let ignored = |gap: Option<(Gap, String)>| match gap {
-            Some((gap, why)) => Outcome::Ignored(format!("{}{why}", gap.prefix())),
-            None => Outcome::Passed,
-        };
         match self.ended {
-            Ok(missing) => ignored(missing.or_else(|| self.notes.gap())),
-            Err(Failure::Stopped) => ignored(self.notes.gap()),
+            Ok(Some((gap, why))) => Outcome::Ignored(format!("{}{why}", gap.prefix())),
+            Ok(None) => self.notes.outcome(End::Reached),
+            Err(Failure::Stopped) => self.notes.outcome(End::Stopped),
             Err(why) => Outcome::Failed(explanation::of_case(case, &why, self.notes.failed_call(), self.starvation)),
         }
     }
@@ -169,7 +166,7 @@ impl Execution {
             ended = on_own_thread(limit, notes.clone(), async move || {
                 let run = async {
                     let capabilities = connect(&harness).await.capabilities();
-                    let missing = case.missing(&capabilities, harness.faults());
+                    let missing = case.missing(&capabilities, &*harness);
                     if missing.is_none() {
                         (case.run)(CaseContext::new(harness, capabilities, &prefix, shows_keys)).await;
                     }
@@ -257,7 +254,9 @@ fn on_own_thread<T: Send + 'static>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::delay::late;
+    use crate::delay::{late, lost};
+    use crate::unchecked::{not_checked, stop};
+    use dlock_core::LostCause;
     use dlock_core::backend::LockBackend;
     use dlock_core::memory::Memory;
     use futures_util::future::LocalBoxFuture;
@@ -303,6 +302,24 @@ mod tests {
         let (outcome, tries) = test::<100>(|_| late("a release".to_owned()));
         assert!(format!("{outcome:?}").contains("during 100% of this case"), "{outcome:?}");
         assert!(outcome.is_delay() && tries == 2, "{outcome:?}");
+    }
+
+    #[test]
+    fn lost_lock_is_never_repeated() {
+        let (outcome, tries) = test::<100>(|_| lost("a held lock", LostCause::Expired));
+        assert!(matches!(outcome, Outcome::Failed(_)) && !outcome.is_delay() && tries == 1, "{outcome:?}");
+    }
+
+    #[test]
+    fn case_reports_each_check_that_it_leaves_out() {
+        let (outcome, _) = test::<0>(|_| {
+            ["a; add x", "b; add y", "a; add x"].into_iter().for_each(not_checked);
+            Box::pin(async {})
+        });
+        assert_eq!(outcome.unchecked_parts(), ["a", "b"]);
+        let (outcome, _) = test::<0>(|_| stop("a; add x"));
+        assert_eq!(outcome, Outcome::Ignored("not checked: a; add x".to_owned()));
+        assert!(outcome.unchecked_parts().is_empty());
     }
 
     #[test]

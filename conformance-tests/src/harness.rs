@@ -4,17 +4,13 @@ use crate::Proxy;
 use crate::any_sessions::AnySessionStore;
 use crate::any_store::{AnyPurge, AnyRecordStore};
 use crate::behind_proxy::connect_through_proxy;
-use crate::unchecked::not_checked;
+use crate::hooks::note_missing_proxy;
 use async_trait::async_trait;
 use dlock_core::backend::LockBackend;
 use dlock_core::{Error, ErrorKind, LockKey, Result};
 use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
-
-/// The advice for a store on a server whose harness has no proxy.
-pub(crate) const ADD_A_PROXY: &str = "the faults did not reach the store's connection; add Fault::Proxy, return \
-                                      Proxy::any_protocol from Harness::proxy, and implement Harness::proxied_client";
 
 /// The default of [`Harness::refusals`]. Every message contains this text.
 pub(crate) const UNNAMED_REFUSAL: &str = "";
@@ -85,8 +81,15 @@ pub trait Harness: Debug + Send + Sync + 'static {
     /// Fails if the client can't connect.
     async fn client(&self) -> Result<Arc<dyn LockBackend>>;
 
-    /// Lists the optional features of this harness. The suite skips cases that need other features.
+    /// Lists the optional features of this harness. The suite leaves out the checks that need other features, and
+    /// reports them as not checked.
     fn faults(&self) -> &'static [Fault] {
+        &[]
+    }
+
+    /// Lists the faults that can't occur in this store, such as [`Fault::Restart`] in a store without a server. The
+    /// checks that need them count as not applicable, so the run does not ask you to add them.
+    fn impossible_faults(&self) -> &'static [Fault] {
         &[]
     }
 
@@ -124,7 +127,8 @@ pub trait Harness: Debug + Send + Sync + 'static {
     }
 
     /// Deletes the data that the store keeps for an unused lock, as the store's own clean-up would. If the harness
-    /// offers [`Fault::RecordStore`], delete the record even if the lock is held.
+    /// offers [`Fault::RecordStore`], delete the record even if the lock is held. The store's history is the subject of
+    /// [`Harness::compact`].
     ///
     /// # Errors
     /// Fails if the data can't be deleted.
@@ -223,6 +227,17 @@ pub trait Harness: Debug + Send + Sync + 'static {
         Ok(None)
     }
 
+    /// Makes a store with sessions discard its history up to the present revision, as `etcdctl compact` does. A watch
+    /// can then no longer start at an earlier revision. If the store keeps no history, return `Ok(())`. No other case
+    /// runs meanwhile.
+    ///
+    /// # Errors
+    /// The default fails with [`ErrorKind::Unsupported`]. A run on a store with sessions then reports that watches
+    /// were not checked after a compaction.
+    async fn compact(&self) -> Result<()> {
+        Err(Error::new(ErrorKind::Unsupported, "this harness can't make its store discard its history"))
+    }
+
     /// Makes the store reject writes with an error if `is_on`, and accept them again otherwise, as with full memory or
     /// a revoked permission. Return when the change applies to all connected clients. `refusal` is one of
     /// [`Harness::refusals`].
@@ -261,7 +276,7 @@ pub trait Harness: Debug + Send + Sync + 'static {
     async fn proxied_client(&self, proxy: &Proxy, op_timeout: Duration) -> Result<Arc<dyn LockBackend>> {
         let store = self.record_store().await?;
         if proxy.is_tcp() || store.read_clock().is_none() || self.faults().contains(&Fault::LateRequests) {
-            not_checked(ADD_A_PROXY);
+            note_missing_proxy();
         }
         Ok(Arc::new(connect_through_proxy(store, proxy, op_timeout).await?))
     }

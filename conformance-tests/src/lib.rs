@@ -26,21 +26,22 @@
 //! a [`RecordStore`](dlock_core::backend::record::RecordStore), also add `Fault::RecordStore` and implement
 //! [`Harness::record_store`]. With [`Harness::refuse_writes`], the suite checks that your backend never mistakes an
 //! error of the store for a result. For a [`SessionStore`](dlock_core::backend::session::SessionStore), implement
-//! [`Harness::session_store`].
+//! [`Harness::session_store`] and [`Harness::compact`].
 //!
 //! Each case is a test, named after its group and requirement, for example `tokens::grow_after_a_release`. A case is
-//! ignored if the backend lacks a feature, or if the case could not check its requirement. The end of the run then says
-//! what the harness lacks, and lists the methods that were not checked. No case can detect mistakes such as eviction,
-//! so also go through the checklist in [`dlock_core::backend`].
+//! ignored if the backend lacks a feature, or if the case had to leave out one of its checks. The end of the run gives
+//! each reason once, says what the harness must add, and lists the methods that were not checked. List the faults that
+//! your store can't have in [`Harness::impossible_faults`], and the run stops asking for them. No case can detect
+//! mistakes such as eviction, so also go through the checklist in [`dlock_core::backend`].
 //!
 //! One mistake fails many cases. So a run ends with its most basic failure: what the case saw, the call under test, the
 //! requirement and the usual cause. Cases that fail in a step that they share, such as taking a free lock, are reported
 //! once, with the cause of that step.
 //!
-//! A case that sees a wrong result is never repeated. If only a timeout has expired, the message begins with `[delay]`.
-//! Requests and waits that are not about time may take 30 s. If threads have waited for a CPU during a tenth of such a
-//! case, the suite says so on standard error, and repeats the case once, alone. If that happens often, lower
-//! [`Harness::cases_at_once`].
+//! A case that sees a wrong result, such as the loss of a lock that its client renews, is never repeated. If only a
+//! timeout has expired, the message begins with `[delay]`. Requests and waits that are not about time may take 30 s. If
+//! threads have waited for a CPU during a tenth of such a case, the suite says so on standard error, and repeats the
+//! case once, alone. If that happens often, lower [`Harness::cases_at_once`].
 //!
 //! | | |
 //! |---|---|
@@ -69,6 +70,7 @@ mod execution;
 mod explanation;
 mod failure;
 mod harness;
+mod hooks;
 mod order;
 pub mod proxy;
 mod refusals;

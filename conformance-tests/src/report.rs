@@ -3,6 +3,7 @@
 use crate::execution::Execution;
 use crate::failure::DELAY;
 use crate::schedule::{self, Turn};
+use crate::unchecked::{Gap, OTHERS_PASSED};
 use crate::{Case, Harness, cases};
 use dlock_core::backend::Cancel;
 use serde::Serialize;
@@ -20,7 +21,7 @@ pub enum Outcome {
     Passed,
     /// The backend does not meet the requirement. The text explains the failure.
     Failed(String),
-    /// The case was skipped, or could not check its requirement. The text says why.
+    /// The case was skipped, or could not check all of its requirement. The text has a line for each reason.
     Ignored(String),
 }
 
@@ -28,6 +29,17 @@ impl Outcome {
     /// Whether the case has failed only because a time limit has run out. It may pass on a machine that is less busy.
     pub fn is_delay(&self) -> bool {
         matches!(self, Outcome::Failed(why) if why.starts_with(DELAY))
+    }
+
+    /// If the case is ignored only because it had to leave out some of its checks, names these checks. All its other
+    /// checks have then passed. The list is empty for any other outcome.
+    pub fn unchecked_parts(&self) -> Vec<&str> {
+        match self {
+            Outcome::Ignored(text) if text.ends_with(OTHERS_PASSED) => {
+                Gap::all_of(text).map(|(_, why)| why.split_once("; ").map_or(why, |(check, _)| check)).collect()
+            }
+            _ => Vec::new(),
+        }
     }
 
     #[doc(hidden)]

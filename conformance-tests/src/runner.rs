@@ -42,7 +42,7 @@ pub fn run<H: Harness>(backend: &str, make: impl FnOnce() -> Result<H, String>) 
             arguments = Arguments::default();
             vec![Trial::test("harness::connects", move || Err(Failed::from(why)))]
         }),
-        Err(how_to_get) => without_server(&how_to_get),
+        Err(how_to_get) => without_server(&how_to_get, &arguments, &mut skipped),
     };
     let conclusion = libtest_mimic::run(&arguments, trials);
     let report = tested.lock().unwrap_or_else(PoisonError::into_inner);
@@ -55,7 +55,10 @@ pub fn run<H: Harness>(backend: &str, make: impl FnOnce() -> Result<H, String>) 
     }
     if !arguments.list {
         let has_stopped = fails_fast && conclusion.has_failed();
-        let gaps = if has_stopped { String::new() } else { coverage::describe(&report.cases, &skipped) };
+        let gaps = match has_stopped {
+            true => format!("--fail-fast has ignored a case if {NEEDLESS}\n"),
+            false => coverage::describe(&report.cases, &skipped),
+        };
         let has_passed = conclusion.num_passed > 0 && !conclusion.has_failed();
         let checklist = if has_passed { CHECKLIST } else { "" };
         let _ = writeln!(
@@ -107,9 +110,9 @@ impl Level {
     fn leaves_out(&self, case: &Case, capabilities: &Capabilities) -> Option<&'static str> {
         let is_in = |names: &[String]| names.iter().any(|name| is_named(case, name));
         if self.is_quick && (case.is_slow() && !is_in(&self.wanted_if_slow) || case.waits_long(capabilities)) {
-            return Some("slow");
+            return Some("the case is slow, and DLOCK_CONFORMANCE_QUICK is set");
         }
-        (!self.wanted.is_empty() && !is_in(&self.wanted)).then_some("other group")
+        (!self.wanted.is_empty() && !is_in(&self.wanted)).then_some("DLOCK_CONFORMANCE_GROUPS lacks the case")
     }
 }
 
@@ -122,48 +125,58 @@ fn trials(
     tested: &Arc<Mutex<Report>>,
     skipped: &mut Skipped,
 ) -> Result<Vec<Trial>, String> {
-    let faults = harness.faults();
-    let execution = Arc::new(Execution::new(harness, Cancel::new()).failing_fast(fails_fast));
+    let execution = Arc::new(Execution::new(harness.clone(), Cancel::new()).failing_fast(fails_fast));
     let capabilities = execution.capabilities()?;
     let level = Level::read()?;
     let mut cases = cases();
     schedule::sort(&mut cases);
     let trials = cases.into_iter().map(|case| {
         let left_out = level.leaves_out(&case, &capabilities).map(|why| (Gap::OtherLevel, why.to_owned()));
-        let reason = case.missing(&capabilities, faults).or(left_out);
+        let reason = case.missing(&capabilities, &*harness).or(left_out);
         let execution = execution.clone();
         let tested = tested.clone();
         let trial = Trial::ignorable_test(case.name, move || {
             if execution.is_needless(&case) {
-                return Ok(Completion::ignored_with(NEEDLESS));
+                return Ok(Completion::ignored());
             }
             let ended = execution.test(&case, Some(Turn::wait(&case)));
             let outcome = ended.outcome.clone();
             tested.lock().unwrap_or_else(PoisonError::into_inner).cases.push(ended);
             match outcome {
                 Outcome::Passed => Ok(Completion::Completed),
-                Outcome::Ignored(why) => Ok(Completion::ignored_with(why)),
+                // The summary gives each reason once.
+                Outcome::Ignored(_) => Ok(Completion::ignored()),
                 // libtest lists failures in the order of their ends, so the causes follow in the suite's own report.
                 Outcome::Failed(why) => Err(Failed::from(observation(&why))),
             }
         });
-        let Some(reason) = reason else { return trial };
-        let trial = trial.with_ignored_flag(true).with_kind(&reason.1);
-        if arguments.is_ignored(&trial) && !arguments.is_filtered_out(&trial) {
-            skipped.insert(case.name, reason);
+        match reason {
+            Some(reason) => ignored(trial, &case, reason, arguments, skipped),
+            None => trial,
         }
-        trial
     });
     Ok(trials.collect())
 }
 
-fn without_server(how_to_get: &str) -> Vec<Trial> {
-    let trial = |name: &str| {
+/// Marks a test as ignored. `skipped` gets the reason, unless the arguments run the test anyway or filter it out.
+fn ignored(trial: Trial, case: &Case, reason: (Gap, String), arguments: &Arguments, skipped: &mut Skipped) -> Trial {
+    let trial = trial.with_ignored_flag(true);
+    if arguments.is_ignored(&trial) && !arguments.is_filtered_out(&trial) {
+        skipped.insert(case.name, reason);
+    }
+    trial
+}
+
+fn without_server(how_to_get: &str, arguments: &Arguments, skipped: &mut Skipped) -> Vec<Trial> {
+    let trial = |case: &Case| {
         let message = how_to_get.to_owned();
-        let trial = Trial::test(name, move || Err(Failed::from(message)));
-        trial.with_kind(how_to_get).with_ignored_flag(!is_set("DLOCK_TEST_REQUIRE"))
+        let trial = Trial::test(case.name, move || Err(Failed::from(message)));
+        if is_set("DLOCK_TEST_REQUIRE") {
+            return trial;
+        }
+        ignored(trial, case, (Gap::NotChecked, how_to_get.to_owned()), arguments, skipped)
     };
-    cases().iter().map(|case| trial(case.name)).collect()
+    cases().iter().map(trial).collect()
 }
 
 pub(crate) fn is_set(variable: &str) -> bool {

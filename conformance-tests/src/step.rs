@@ -93,8 +93,9 @@ impl Step {
             ),
             Step::FreeAfterFault => (
                 "a call that meets a fault leaves no entry behind",
-                "The error lacks `Effect::Unknown`, so dlock does not withdraw the request. Or `withdraw` or \
-                 `release` reports success without removing the entry.",
+                "The client keeps a connection that has gone silent, so the withdrawal never reaches the store. \
+                 Replace the connection after a timeout. Or the error lacks `Effect::Unknown`, so dlock does not \
+                 withdraw the request. Or `withdraw` or `release` reports success without removing the entry.",
             ),
         }
     }

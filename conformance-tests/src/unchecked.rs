@@ -1,12 +1,17 @@
 //! [`Notes`]: what a running case reports besides its failure, and [`Gap`]: why a case has no result.
 
+use crate::Outcome;
 use crate::failure::Failure;
 use dlock_core::backend::locked;
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::path::Path;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, Once, OnceLock};
+
+/// The last line of the outcome of a case that has left out some checks, but has reached its end.
+pub(crate) const OTHERS_PASSED: &str = "the other checks of the case have passed";
 
 /// Why a case is ignored. If a case has several reasons, the last one in this list counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -15,7 +20,7 @@ pub(crate) enum Gap {
     NotApplicable,
     /// The environment variables of the run leave the case out.
     OtherLevel,
-    /// The case did not reach the code that it tests.
+    /// The case did not reach all the code that it tests.
     NotChecked,
 }
 
@@ -29,10 +34,30 @@ impl Gap {
         }
     }
 
-    /// Splits the text of an outcome.
-    pub(crate) fn of(text: &str) -> (Self, &str) {
-        text.strip_prefix(Gap::NotChecked.prefix()).map_or((Gap::NotApplicable, text), |why| (Gap::NotChecked, why))
+    /// What the summary of a run calls such cases.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Gap::NotApplicable => "not applicable",
+            Gap::OtherLevel => "not run at this level",
+            Gap::NotChecked => "not checked",
+        }
     }
+
+    /// Splits the text of an outcome, which has a line for each reason.
+    pub(crate) fn all_of(text: &str) -> impl Iterator<Item = (Self, &str)> {
+        let reasons = text.lines().filter(|line| *line != OTHERS_PASSED);
+        reasons.map(|line| match line.strip_prefix(Gap::NotChecked.prefix()) {
+            Some(why) => (Gap::NotChecked, why),
+            None => (Gap::NotApplicable, line),
+        })
+    }
+}
+
+/// How a case that has not failed has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum End {
+    Reached,
+    Stopped,
 }
 
 thread_local! {
@@ -42,7 +67,7 @@ thread_local! {
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Notes {
-    gap: Arc<Mutex<Option<(Gap, String)>>>,
+    gaps: Arc<Mutex<BTreeSet<(Gap, String)>>>,
     failed_call: Arc<OnceLock<String>>,
     first_panic: Arc<OnceLock<Failure>>,
     is_of_a_case: bool,
@@ -61,8 +86,16 @@ impl Notes {
         self.first_panic.get().cloned()
     }
 
-    pub(crate) fn gap(&self) -> Option<(Gap, String)> {
-        locked(&self.gap).clone()
+    /// The outcome of a case that has not failed.
+    pub(crate) fn outcome(&self, end: End) -> Outcome {
+        let gaps = locked(&self.gaps);
+        let Some((last, _)) = gaps.last() else { return Outcome::Passed };
+        let reasons = gaps.iter().filter(|(gap, _)| gap == last);
+        let mut lines: Vec<_> = reasons.map(|(gap, why)| format!("{}{why}", gap.prefix())).collect();
+        if end == End::Reached && gaps.iter().all(|(gap, _)| *gap == Gap::NotChecked) {
+            lines.push(OTHERS_PASSED.to_owned());
+        }
+        Outcome::Ignored(lines.join("\n"))
     }
 
     /// The call that was under test when the case failed, if the case tests several.
@@ -90,12 +123,7 @@ fn note_panics() {
 }
 
 fn note(gap: Gap, reason: String) {
-    CURRENT.with_borrow(|notes| {
-        let mut known = locked(&notes.gap);
-        if known.as_ref().is_none_or(|(known, _)| *known < gap) {
-            *known = Some((gap, reason));
-        }
-    });
+    CURRENT.with_borrow(|notes| locked(&notes.gaps).insert((gap, reason)));
 }
 
 /// Makes the current case count as not applicable, unless it fails. The case goes on.
@@ -103,7 +131,8 @@ pub(crate) fn ignore(reason: impl Into<String>) {
     note(Gap::NotApplicable, reason.into());
 }
 
-/// Like [`ignore`], for a case that applies but does not reach its code. `advice` says what to add.
+/// Like [`ignore`], for a check that applies, but that the case must leave out. `advice` names the check. After a
+/// semicolon, it says what to add.
 pub(crate) fn not_checked(advice: impl Into<String>) {
     note(Gap::NotChecked, advice.into());
 }

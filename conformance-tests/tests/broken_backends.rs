@@ -7,7 +7,7 @@
 mod broken;
 
 use broken::detection::{Check, Miss, OWN_DEBUG, escapes_without_queue, harness, missed, missed_by_all};
-use broken::{CAUGHT, CAUGHT_WITHOUT_QUEUE, Flaw, Harness as Broken, NAMED, Queues, Remote, Waiters, WithoutProxy};
+use broken::{CAUGHT, CAUGHT_WITHOUT_QUEUE, Flaw, Harness as Broken, NAMED, Queues, Remote, Waiters};
 use dlock_conformance::{Case, Harness, Outcome, cases, run, run_case};
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -31,23 +31,6 @@ const ANSWERED_BY_CORE: [&str; 10] = [
 fn is_answered_by_core(case: &str) -> bool {
     ANSWERED_BY_CORE.contains(&case)
         || ["pieces::", "jobs::", "any::", "pressure::"].iter().any(|group| case.starts_with(group))
-}
-
-/// Checks that a case does not pass for code that it has not reached. Returns the harnesses for which it does.
-fn false_passes(cases: &BTreeMap<&str, Case>) -> Vec<String> {
-    let case = &cases["lost_replies::unanswered_try_succeeds_or_frees_the_lock"];
-    let harnesses: [(Arc<dyn Harness>, _); 2] = [
-        (
-            Arc::new(WithoutProxy(Remote::new(Some(Flaw::NoTimeLimits)))),
-            "return Proxy::any_protocol from Harness::proxy",
-        ),
-        (Arc::new(Remote::with_hidden_keys()), "no request shows its key"),
-    ];
-    let check = |(harness, advice): (Arc<dyn Harness>, &str)| match run_case(case, &harness) {
-        Outcome::Ignored(why) if why.starts_with("not checked: ") && why.contains(advice) => None,
-        outcome => Some(format!("a case must count as not checked and say {advice:?}, but it gave {outcome:?}")),
-    };
-    harnesses.into_iter().filter_map(check).collect()
 }
 
 /// Checks that a small pool with slow renewals is not mistaken for sequential renewals. Returns the failure if it is.
@@ -123,9 +106,10 @@ fn misleading_runs() -> Vec<String> {
         ("unknown-group", r#"DLOCK_CONFORMANCE_GROUPS names "token""#),
         ("hangs", "try_acquire did not return within 3s\n failed step: each call returns"),
         ("FailedTrySetsTheTtl", "Fix this first: basics::failed_try_leaves_the_lease_alone"),
-        ("TokenConstant", "grow_after_an_expiry ... ignored (a more basic case has failed)"),
+        ("TokenConstant", "grow_after_an_expiry ... ignored\n"),
         ("AdoptionNeverInDoubt", "call under test: `adopt`, with LoseReply of request"),
         ("WaiterKeepsOneOfTenConnections", "usual cause: Each wait occupies a connection"),
+        ("SilentConnectionKept", "usual cause: The client keeps a connection that has gone silent"),
         ("WatchesBeginLate", "Fix this first: sessions::watch_sees_a_deletion_since_the_read"),
     ];
     let is_clear = |(harness, cause): &(&str, &str)| {
@@ -134,6 +118,7 @@ fn misleading_runs() -> Vec<String> {
             "AdoptionNeverInDoubt" => ("parking::failed_call_ends_in_time_and_is_in_doubt", "200"),
             "FailedTrySetsTheTtl" => ("basics, lease", "200"),
             "TokenConstant" => ("tokens", "200"),
+            "SilentConnectionKept" => ("lost_replies::unanswered_try_succeeds_or_frees_the_lock", "200"),
             "WaiterKeepsOneOfTenConnections" | "WatchesBeginLate" => (AROUND_THE_CROWD, "200"),
             _ => ("", "9"),
         };
@@ -185,11 +170,48 @@ fn misplaced_checklist() -> Vec<String> {
     [("remote", true), ("TokenConstant", false)].into_iter().filter_map(check).collect()
 }
 
+/// Checks that each case has one short line, and that a run gives each reason for an ignored case once. Returns what is
+/// wrong.
+fn unreadable_output() -> Vec<String> {
+    // The first case passes, the group lacks its faults, and the last case leaves out one check.
+    let groups = "tokens::grow_after_a_release, auth, cancellation::dropped_guard_releases_the_lock";
+    let runs: [(_, &[_]); 2] = [
+        (
+            "queues",
+            &[
+                "leases end with their session",
+                "DLOCK_CONFORMANCE_GROUPS lacks the case",
+                "not checked (2): add Fault::Password",
+                "not checked (1): leftovers that inspect does not show; add Fault::Leftovers",
+            ],
+        ),
+        ("no-server", &["install the server"]),
+    ];
+    let mut wrong = Vec::new();
+    for (harness, reasons) in runs {
+        let mut suite = std::process::Command::new(std::env::current_exe().unwrap());
+        suite.env(RUN, harness).env("DLOCK_CONFORMANCE_GROUPS", groups).env_remove("DLOCK_TEST_REQUIRE");
+        let output = String::from_utf8(suite.output().unwrap().stdout).unwrap();
+        let is_case = |line: &&str| line.starts_with("test ") && !line.starts_with("test result");
+        let is_plain =
+            |line: &&str| matches!(line.split_whitespace().collect::<Vec<_>>()[2..], ["...", "ok" | "ignored"]);
+        let plain = output.lines().filter(is_case).filter(is_plain).count();
+        let is_readable = plain == cases().len()
+            && output.lines().all(|line| line.chars().count() <= 120)
+            && reasons.iter().all(|reason| output.matches(reason).count() == 1);
+        if !is_readable {
+            wrong.push(format!("the run {harness} must have short lines, and each of {reasons:?} once: {output}"));
+        }
+    }
+    wrong
+}
+
 fn main() -> ExitCode {
     match std::env::var(RUN).as_deref() {
         Ok("hangs" | "unknown-group") => return run("broken", || Ok(Broken::new(Some(Flaw::TryHangs), false, None))),
         Ok("cannot-connect") => return run("broken", || Ok(CannotConnect)),
         Ok("wrong-argument") => return run::<CannotConnect>("broken", || panic!("the harness was made")),
+        Ok("no-server") => return run::<CannotConnect>("broken", || Err("install the server".to_owned())),
         Ok("queues") => return run("queues", || Ok(Queues::new(None))),
         Ok(name) => {
             let (name, waiters) = match name.strip_suffix(&format!("-{WITHOUT_QUEUE}")) {
@@ -232,7 +254,8 @@ fn main() -> ExitCode {
                 misleading_runs(),
                 early_harness(),
                 misplaced_checklist(),
-                false_passes(&cases),
+                broken::omissions::false_passes(&cases),
+                unreadable_output(),
                 false_failure(&cases),
                 shown_stores(),
             ]

@@ -23,6 +23,10 @@ impl Harness for InMemory {
         &[Fault::LoseData, Fault::Purge, Fault::Garbage, Fault::Leftovers, Fault::RecordStore]
     }
 
+    fn impossible_faults(&self) -> &'static [Fault] {
+        &[Fault::Restart, Fault::Processes, Fault::Password, Fault::Tls, Fault::LateRequests]
+    }
+
     async fn record_store(&self) -> Result<AnyRecordStore> {
         Ok(any_store(self.0.store().clone()))
     }

@@ -77,6 +77,15 @@ impl Harness for TwoStores {
         if self.framing.is_some() { &[Fault::Restart, Fault::Processes, Fault::Death, Fault::Proxy] } else { &[] }
     }
 
+    fn impossible_faults(&self) -> &'static [Fault] {
+        // The records of the two stores have harnesses of their own.
+        if self.framing.is_some() {
+            &[Fault::RecordStore]
+        } else {
+            &[Fault::RecordStore, Fault::Restart, Fault::Processes, Fault::Proxy, Fault::Password, Fault::Tls]
+        }
+    }
+
     async fn restart(&self) -> Result<()> {
         self.servers.lock().unwrap()[0].restart_process();
         Ok(())

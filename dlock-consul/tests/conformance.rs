@@ -48,8 +48,6 @@ impl Harness for Consul {
     }
 
     fn faults(&self) -> &'static [Fault] {
-        // The fault `Garbage` is left out, because invalid values do no harm. `Purge` is left out, because an unused
-        // lock has no keys.
         &[
             Fault::Restart,
             Fault::Leftovers,
@@ -64,8 +62,18 @@ impl Harness for Consul {
         ]
     }
 
+    fn impossible_faults(&self) -> &'static [Fault] {
+        // Invalid values do no harm, and an unused lock has no keys.
+        &[Fault::Garbage, Fault::Purge]
+    }
+
     async fn restart(&self) -> Result<()> {
         self.with(ConsulServer::restart);
+        Ok(())
+    }
+
+    async fn compact(&self) -> Result<()> {
+        // Consul keeps no history.
         Ok(())
     }
 

@@ -44,8 +44,6 @@ impl Harness for Etcd {
     }
 
     fn faults(&self) -> &'static [Fault] {
-        // The `Garbage` fault is omitted because it relies on writing invalid queue entries. In etcd, any key in a
-        // lock's folder is a valid entry.
         &[
             Fault::Restart,
             Fault::Purge,
@@ -59,16 +57,24 @@ impl Harness for Etcd {
         ]
     }
 
+    fn impossible_faults(&self) -> &'static [Fault] {
+        // Any key in a lock's folder is a valid entry, and a gRPC stream carries its request only once.
+        &[Fault::Garbage, Fault::Twice]
+    }
+
     async fn restart(&self) -> Result<()> {
         self.with(EtcdServer::restart);
         Ok(())
     }
 
     async fn purge(&self, key: &LockKey) -> Result<()> {
+        self.with(|server| server.ctl(&["del", "--prefix", &format!("dlock/{}/", key.to_segment())]));
         // Compaction removes the old versions of the deleted keys.
-        let folder = format!("dlock/{}/", key.to_segment());
+        self.compact().await
+    }
+
+    async fn compact(&self) -> Result<()> {
         self.with(|server| {
-            server.ctl(&["del", "--prefix", &folder]);
             let put: String = server.ctl(&["put", "elsewhere", "", "-w", "json"]);
             let revision = put.split("\"revision\":").nth(1).unwrap().split(',').next().unwrap().to_owned();
             server.ctl(&["compact", &revision]);

@@ -48,6 +48,10 @@ impl Harness for Local {
         &[Fault::LoseData, Fault::Purge, Fault::Garbage, Fault::Leftovers, Fault::Processes, Fault::RecordStore]
     }
 
+    fn impossible_faults(&self) -> &'static [Fault] {
+        &[Fault::Restart, Fault::Password, Fault::Tls, Fault::LateRequests]
+    }
+
     async fn record_store(&self) -> Result<AnyRecordStore> {
         Ok(any_store(LocalStore::open(&self.file).await?))
     }

@@ -93,6 +93,11 @@ impl Harness for Zk {
         ]
     }
 
+    fn impossible_faults(&self) -> &'static [Fault] {
+        // Nothing between the driver and the server repeats a request within a connection.
+        &[Fault::Twice]
+    }
+
     async fn crash(&self, client: Arc<dyn LockBackend>) {
         // A crashed client and a broken connection look the same to the server.
         let line = self.made(&client, |made| made.line.clone());
@@ -114,6 +119,11 @@ impl Harness for Zk {
             Ok(()) | Err(Error::NoNode) => Ok(()),
             Err(error) => panic!("{error}"),
         }
+    }
+
+    async fn compact(&self) -> Result<()> {
+        // A watch of ZooKeeper always starts at the present.
+        Ok(())
     }
 
     async fn put_garbage(&self, key: &LockKey) -> Result<()> {

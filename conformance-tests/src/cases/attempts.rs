@@ -1,13 +1,13 @@
 //! [`Writes`]: one call of each writing method, for the cases of the group `refusals`.
 
 use super::notes::{text_of, write};
-use super::purging::{Purging, idle};
+use super::purging::{NO_DELETION, Purging, idle};
 use super::row::{Row, read};
-use super::variants::{expect_stored, key_of, modes, needs_a_rival};
-use crate::Fault;
+use super::variants::{expect_stored, key_of, modes, needs_a_rival, remaining_of};
 use crate::any_store::AnyVersion;
 use crate::context::{
-    CaseContext, Client, NOTICED, OrFail, PATIENCE, STEADY, acquire_now, inspect, joined, now, release, retry, sleep,
+    CaseContext, Client, NOTICED, OrFail, PATIENCE, STEADY, acquire_now, can_check_the_queue, inspect, joined, now,
+    release, retry, sleep,
 };
 use crate::unchecked::{not_checked, testing};
 use dlock_core::backend::record::{Change, SwapOutcome};
@@ -86,7 +86,8 @@ impl Writes {
     pub(super) async fn prepare(context: &CaseContext) -> Self {
         let [client, other] = context.clients().await;
         let mut this = Self { context: context.clone(), client, other, writes: Vec::new() };
-        if context.can(Fault::RecordStore) {
+        let has_records = context.record_store().await.or_leave_out("a refused swap").is_some();
+        if has_records {
             this.add_records().await;
         }
         this.add_deletion().await;
@@ -94,7 +95,7 @@ impl Writes {
         this.add_grants().await;
         this.add_removals().await;
         this.add_parking().await;
-        this.add_renewal().await;
+        this.add_renewal(has_records).await;
         this
     }
 
@@ -183,17 +184,19 @@ impl Writes {
     }
 
     async fn add_deletion(&mut self) {
-        let connect = async |limit| self.context.harness.purging_store(None, limit).await;
-        let Some(store) = connect(PATIENCE).or_fail("Harness::purging_store").await else { return };
+        const CHECK: &str = "a refused Purge::delete";
+        let Some(store) = self.context.purging_store(None, PATIENCE).await.or_leave_out(CHECK) else { return };
         let purging = Purging::from(store);
-        let hasty = retry("Harness::purging_store", async || connect(STEADY).await).await;
-        let store = Purging::from(hasty.expect("the harness has a purging store")).store;
+        let store = Purging::from(self.context.purging_store(None, STEADY).await.or_stop(CHECK)).store;
         let key = self.context.key("delete");
         let version = purging.write(&key, &idle()).await;
         let deleted = key.clone();
         self.add("Purge::delete", async move { Some(!purging.has(&deleted).await) }.boxed_local(), async move {
             match store.delete(&key, &version).await {
-                Err(error) if error.kind() == ErrorKind::Unsupported => Ok(Answer::NotDone(Effect::NotApplied)),
+                Err(error) if error.kind() == ErrorKind::Unsupported => {
+                    not_checked(NO_DELETION);
+                    Ok(Answer::NotDone(Effect::NotApplied))
+                }
                 // The contract of `delete` has no `Effect`.
                 Err(error) => Err(error.with_effect(Effect::Unknown)),
                 Ok(is_deleted) => Ok(Answer::done_if(is_deleted, "false for the present version")),
@@ -259,7 +262,7 @@ impl Writes {
                 })
             });
         }
-        if !self.context.capabilities.shows.waiters {
+        if !can_check_the_queue(&self.context.capabilities) {
             return;
         }
         let held = acquire_now(&self.other, &self.context.request("cancel")).await;
@@ -332,18 +335,24 @@ impl Writes {
     fn lasts_longer(&self, key: LockKey, is_possible: bool) -> IsStored {
         let other = self.other.clone();
         async move {
-            let remaining = inspect(&other, &key).await.holders.pop()?.remaining;
-            remaining.filter(|_| is_possible).map(|remaining| remaining > 5 * PARKED)
+            if !is_possible {
+                not_checked("whether a refused prolong has changed the store; the case needs a ticket of 20 minutes");
+                return None;
+            }
+            Some(remaining_of(&inspect(&other, &key).await.holders.pop()?)? > 5 * PARKED)
         }
         .boxed_local()
     }
 
-    async fn add_renewal(&mut self) {
+    async fn add_renewal(&mut self, has_records: bool) {
         let lease = acquire_now(&self.client, &self.context.request_for("renew", self.context.ttl(30_000))).await;
         // Only after this time does a renewal that the store lacks show in `inspect`. Record stores have no renewal of
         // their own.
         let lateness = self.context.capabilities.lateness;
-        if self.context.capabilities.shows.remaining && (lateness < NOTICED || !self.context.can(Fault::RecordStore)) {
+        if self.context.capabilities.shows.remaining && (lateness < NOTICED || !has_records) {
+            if lateness > STEADY {
+                not_checked("whether a refused renewal extends the deadline; a lateness of more than 3 s hides that");
+            }
             sleep(lateness.min(STEADY) + drift(lease.ttl()) + NOTICED).await;
         }
         let context = self.context.clone();

@@ -67,7 +67,7 @@ const MEASURED: Duration = Duration::from_millis(700);
 #[allow(clippy::unused_async, reason = "every case is async")]
 async fn other_tasks_run_during_a_call(_context: CaseContext) {
     let _ = (MOST_BLOCKED, MEASURED);
-    crate::unchecked::not_checked("only Linux shows why a thread does not run");
+    crate::unchecked::stop("only Linux shows why a thread does not run");
 }
 
 #[cfg(target_os = "linux")]
@@ -126,7 +126,7 @@ async fn other_tasks_run_during_a_call(context: CaseContext) {
                 })
             });
             let Some(share) = joined(measured.await) else {
-                return crate::unchecked::not_checked("this kernel does not show why a thread does not run");
+                crate::unchecked::stop("this kernel does not show why a thread does not run");
             };
             least = least.min(share);
         }

@@ -2,11 +2,12 @@
 
 use super::inject::{SOON, retry};
 use crate::Fault;
-use crate::case::declare;
+use crate::case::{Requirement, declare};
 use crate::context::{
     CaseContext, Client, Must, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, check_time, eventually, expect_held,
     in_time, inspect, is_unused, joined, now, release, sleep, wait_for, within,
 };
+use crate::delay::loss_of;
 use crate::proxy::Direction;
 use dlock_core::backend::Attempt;
 use dlock_core::{ErrorKind, LostCause};
@@ -39,8 +40,8 @@ async fn drop_after<T>(polls: usize, delay: Duration, future: impl Future<Output
 }
 
 async fn nothing_is_left(context: &CaseContext, client: &Client, key: &str) {
+    let counts = context.can_check("leftovers that inspect does not show", &[Requirement::Can(Fault::Leftovers)]);
     eventually(PATIENCE, "nothing is left of the lock in the store", async || {
-        let counts = context.can(Fault::Leftovers);
         is_unused(client, &context.key(key)).await
             && (!counts || context.harness.leftovers(context.prefix()).await.expect("the harness counts") == 0)
     })
@@ -158,7 +159,7 @@ async fn lock_is_free_one_ttl_after_its_runtime_ended(context: CaseContext) {
     });
     let guard = joined(guard.await);
     let lost = now();
-    let cause = in_time(guard.ttl(), "the holder is notified that its lock is lost", guard.lost()).await;
+    let cause = loss_of(&guard, guard.ttl(), "the holder is notified that its lock is lost").await;
     assert_ne!(cause, LostCause::Released, "the guard reported a release, but nobody released the lock");
     assert!(!guard.is_valid(), "is_valid returned true after the loss of the lock was reported");
     std::thread::spawn(move || drop(guard)).join().expect("a guard is dropped without a runtime");

@@ -6,7 +6,7 @@ use crate::context::{
     CaseContext, Must, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, in_time, inspect, joined, now, release,
     renew, sleep, wait_through_faults, waiters, within,
 };
-use crate::unchecked::not_checked;
+use crate::unchecked::stop;
 use dlock_core::Locks;
 use dlock_core::backend::{Lease, Wake};
 use std::sync::Arc;
@@ -152,25 +152,22 @@ async fn least_cost(context: &CaseContext, key: &str, waiters: usize, limit: f64
     least
 }
 
-/// Makes the case count as ignored if the store is slow. Its queues are then shorter than 64 waiters (rule E7), and the
-/// waiters' refreshes outnumber the requests of a hand-over.
-async fn is_too_slow(context: &CaseContext) -> bool {
+/// Ends the case if the store is slow. Its queues are then shorter than 64 waiters (rule E7), and the waiters'
+/// refreshes outnumber the requests of a hand-over.
+async fn stop_if_too_slow(context: &CaseContext) {
     let client = context.client().await;
     for _ in 0..10 {
         let start = now();
         inspect(&client, &context.key("free")).await;
         if now().since(start) < Duration::from_millis(15) {
-            return false;
+            return;
         }
     }
-    not_checked("the store is too slow to count the requests of a hand-over");
-    true
+    stop("the store is too slow to count the requests of a hand-over");
 }
 
 async fn cost_of_a_hand_over_does_not_grow_with_the_queue(context: CaseContext) {
-    if is_too_slow(&context).await {
-        return;
-    }
+    stop_if_too_slow(&context).await;
     let few = cost_of_a_hand_over(&context, "few", 8).await;
     let limit = few * 1.5 + 1.0;
     let many = least_cost(&context, "many", 64, limit).await;
@@ -178,9 +175,7 @@ async fn cost_of_a_hand_over_does_not_grow_with_the_queue(context: CaseContext) 
 }
 
 async fn cost_of_a_hand_over_does_not_grow_with_other_queues(context: CaseContext) {
-    if is_too_slow(&context).await {
-        return;
-    }
+    stop_if_too_slow(&context).await;
     let alone = cost_of_a_hand_over(&context, "alone", 8).await;
     let (held, waiting) = wait_for_many(&context, &context.locks().await, 64).await;
     let limit = alone * 1.5 + 1.0;

@@ -2,8 +2,9 @@
 //! lease, and what other clients do to the same lock.
 
 use super::late_requests::expect_late_request_is_refused;
-use super::variants::{CROWDED, Origin, expect_stored, key_of, modes, permit, rival};
+use super::variants::{CROWDED, Origin, SHOW_REMAINING, expect_stored, key_of, modes, permit, rival};
 use crate::Fault;
+use crate::case::Requirement::{Can, OwnTtl};
 use crate::case::declare;
 use crate::context::{
     CaseContext, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, STALL, acquire_now, check_time, eventually, expect_held,
@@ -11,6 +12,7 @@ use crate::context::{
     within,
 };
 use crate::delay::{QUEUE_TTL, check_until, failed};
+use crate::unchecked::not_checked;
 use dlock_core::backend::{Attempt, Lifetime};
 use dlock_core::{Clock, ErrorKind, Mode, Ttl};
 use futures_util::future::join_all;
@@ -101,7 +103,10 @@ async fn longest_ttl_is_granted_in_full_or_refused(context: CaseContext) {
     // time, the case can detect this only by waiting. Skip the wait if the store takes several TTLs to end a
     // session, because it would take too long.
     let declares_no_limit = capabilities.lifetime == Lifetime::Session && capabilities.ttl.max == Ttl::MAX_DURATION;
-    if declares_no_limit && !capabilities.shows.remaining && capabilities.expires_after_ttls == 1 {
+    let must_wait = declares_no_limit && !capabilities.shows.remaining;
+    if must_wait && capabilities.expires_after_ttls > 1 {
+        not_checked(SHOW_REMAINING);
+    } else if must_wait {
         let end = now() + capabilities.expires_within(USUAL_CAP) + NOTICED;
         while now() < end {
             sleep(2 * NOTICED).await;
@@ -321,10 +326,8 @@ async fn data_of_a_lock_lasts_as_long_as_its_entries(context: CaseContext) {
         context.needs_ttl(LONG_PAUSE + 2 * STALL);
     }
     let withdrawn_id_lasts = async {
-        if context.can(Fault::Proxy)
-            && context.can(Fault::LateRequests)
-            && context.capabilities.lifetime == Lifetime::Lease
-        {
+        let check = "how long the store refuses a withdrawn request";
+        if context.can_check(check, &[OwnTtl, Can(Fault::Proxy), Can(Fault::LateRequests)]) {
             expect_late_request_is_refused(&context, &context.client().await, ("withdraw", false), LONG_PAUSE).await;
         }
     };
@@ -333,9 +336,7 @@ async fn data_of_a_lock_lasts_as_long_as_its_entries(context: CaseContext) {
 
 async fn leases_last(context: &CaseContext) {
     let [one, two] = context.clients().await;
-    let mut origins = Origin::in_all_modes(context);
-    let expires_quickly = context.expiry_limit(context.short_ttl()) < LONG_PAUSE / 8;
-    origins.retain(|(origin, _)| expires_quickly || *origin != Origin::AfterExpiry);
+    let origins = Origin::in_all_modes(context);
     let variants = origins.into_iter().flat_map(|(origin, mode)| [(origin, mode, false), (origin, mode, true)]);
     let held = stream::iter(variants).map(async |variant @ (origin, mode, is_renewed)| {
         let request = context.request(&key_of(variant)).with_mode(mode);

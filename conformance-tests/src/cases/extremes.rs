@@ -1,9 +1,9 @@
 //! Cases with many locks or holders, and with unusual keys, labels and limits.
 
 use super::inject::retry;
-use super::variants::{CROWDED, mixes_limits, modes, permit, rival};
+use super::variants::{CROWDED, cut_short, mixes_limits, modes, permit, rival};
 use crate::Fault;
-use crate::case::declare;
+use crate::case::{Requirement, declare};
 use crate::context::{
     CaseContext, Client, OrFail, PATIENCE, acquire_now, expect_held, expect_holders, in_time, inspect, list, now,
     only_holder, release, renew, wait_for, within,
@@ -72,8 +72,10 @@ async fn list_shows_a_thousand_locks(context: CaseContext) {
         let all = two.list(&context.harness.key_prefix()).filter_map(|info| ready(info.ok().map(|info| info.key)));
         let own = all.filter(|key| ready(key.as_str().starts_with(context.prefix()))).collect().await;
         expect_keys(own, &held, "list with an empty prefix");
+    } else {
+        cut_short("a listing of more than a thousand locks");
     }
-    if context.can(Fault::Proxy) {
+    if context.can_check("a long listing that loses a reply", &[Requirement::Can(Fault::Proxy)]) {
         let proxy = context.proxy().await;
         let client = context.client_with_timeout(&proxy, LocksBuilder::OP_TIMEOUT).await;
         for nth in [1, 2] {
@@ -144,9 +146,13 @@ async fn list_matches_any_prefix(context: CaseContext) {
 }
 
 async fn hundreds_of_readers_keep_a_writer_out(context: CaseContext) {
+    const READERS: usize = 300;
     let [one, two] = context.clients().await;
     let key = context.key("a");
-    let mut readers = acquire_many(&one, 300, 1, |_| context.request("a").with_mode(Mode::Shared)).await;
+    let mut readers = acquire_many(&one, READERS, 1, |_| context.request("a").with_mode(Mode::Shared)).await;
+    if readers.len() < READERS {
+        cut_short("a lock with 300 readers");
+    }
     let shown = inspect(&two, &key).await.holders.len();
     assert_eq!(shown, readers.len(), "inspect shows the wrong number (left) of readers");
     let listed: Vec<_> = list(&two, context.prefix()).await.iter().map(|info| info.holders.len()).collect();

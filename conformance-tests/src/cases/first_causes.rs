@@ -5,7 +5,7 @@ use crate::context::{
     CaseContext, Client, NOTICED, OrFail, PATIENCE, STALL, STEADY, acquire_now, eventually, expect_held, inspect, now,
     release, retry, sleep, wait_for, waiters,
 };
-use crate::unchecked::{does_not_apply, not_checked};
+use crate::unchecked::{does_not_apply, not_checked, stop};
 use dlock_core::backend::{Attempt, Lease, Lifetime};
 use dlock_core::{Error, ErrorKind, FencingToken};
 use futures_util::future::join_all;
@@ -115,7 +115,7 @@ async fn queue_keeps_its_order_when_a_number_gets_another_digit(context: CaseCon
         (false, false) => does_not_apply("not FIFO"),
     }
     if !context.capabilities.shows.waiters {
-        return not_checked("the order of more than ten waiters; show the waiters in inspect");
+        stop("the order of more than ten waiters; show the waiters in inspect");
     }
     // A store may also count the entries of each lock, from 0 or from 1.
     let key = context.key("counted");

@@ -7,7 +7,7 @@ use crate::context::{
     CaseContext, Client, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, STEADY, acquire_now, answered, in_time, joined,
     release, retry, sleep, within,
 };
-use crate::unchecked::{does_not_apply, stop};
+use crate::unchecked::does_not_apply;
 use dlock_core::backend::Lease;
 use dlock_core::backend::session::{Queue, QueueEntry};
 use dlock_core::{Error, ErrorKind, LockKey};
@@ -26,15 +26,8 @@ const METHOD: &str = "SessionStore::watch_hand_over";
 
 /// Opens a session in a store that proves hand-overs. Ends the case if there is no such store.
 async fn open(context: &CaseContext, proxy: Option<&Proxy>) -> Arc<dyn Session> {
-    let call = "Harness::session_store";
     let op_timeout = if proxy.is_some() { STEADY } else { PATIENCE };
-    let Some(store) = retry(call, async || context.harness.session_store(proxy, op_timeout).await).await else {
-        // `LockBackend` hides the type, and a backend from scratch can have sessions too.
-        if !format!("{:?}", context.client().await).contains("SessionBackend") {
-            does_not_apply("no session store");
-        }
-        stop("SessionStore::watch_hand_over; if your store has it, implement Harness::session_store");
-    };
+    let store = context.session_store(proxy, op_timeout).await.or_stop(METHOD);
     if !store.0.has_hand_over() {
         does_not_apply("no watch_hand_over");
     }

@@ -3,8 +3,8 @@
 use super::variants::{expect_stored, key_of, modes, permit, rival};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, Must, NOTICED, OrFail, STALL, acquire_now, check_time, inspect, now, release, renew, sleep,
-    wait_for, waiters,
+    CaseContext, Client, Must, NOTICED, OrFail, STALL, acquire_now, check_time, inspect, now, release, renew,
+    renewal_failed, sleep, wait_for, waiters,
 };
 use crate::delay::{QUEUE_TTL, check_until, fail_with, failed, late};
 use dlock_core::backend::{Attempt, Lease, Request};
@@ -190,7 +190,7 @@ async fn outlive_the_first_ttl(context: &CaseContext, mode: Mode) {
             Err(error) if error.kind() == ErrorKind::LeaseLost && now() < deadline => {
                 fail_with(format!("the store ended the lease of a valid {}, {CAUSE}", role(mode)), &error)
             }
-            Err(error) => failed("a renewal", &error),
+            Err(error) => renewal_failed("a renewal", &lease, &error),
         }
         sleep(lease.ttl() / 8).await;
         expect_rival_is_kept_out(context, &two, ("a", mode), &lease, CAUSE).await;

@@ -5,10 +5,10 @@ use super::lease::expect_loss;
 use crate::case::declare;
 use crate::context::{
     CaseContext, Must, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, check_time, eventually, expect_held,
-    expect_holders, in_time, inspect, is_unused, joined, list, now, only_holder, release, renew, sleep, wait_for,
-    waiters, within,
+    expect_holders, inspect, is_unused, joined, list, now, only_holder, release, renew, sleep, wait_for, waiters,
+    within,
 };
-use crate::delay::{QUEUE_TTL, check_until};
+use crate::delay::{QUEUE_TTL, check_until, loss_of};
 use crate::proxy::Direction;
 use dlock_core::backend::{Attempt, Lifetime, Release, Request};
 use dlock_core::{ErrorKind, HolderId, LockInfo, LockKey, LocksBuilder, LostCause, Mode};
@@ -366,15 +366,14 @@ async fn broken_lock_is_free_and_its_holder_is_notified(context: CaseContext) {
     release(&next).await;
     // A guard must report the loss even if the application makes no further calls. The renewal that finds the loss may
     // need two requests, and gets less than a quarter of the TTL for them (rule K1).
-    let ttl = context.ttl(6_000);
+    let ttl = context.ttl(9_000);
     let guard = locks.lock(context.name("b")).ttl(ttl).acquire().or_fail("acquire").await;
     // A second task waits for the same lock and gives up. The client must still keep watching the guard's lease.
     let gives_up = locks.lock(context.name("b")).ttl(ttl).label("another task").wait_at_most(NOTICED);
     gives_up.acquire().await.expect_err("a lock that is held was granted again");
-    let end = guard.valid_until();
     assert!(two.break_lock(&context.key("b"), &guard.holder()).or_fail("break_lock").await, "the holder was not found");
-    let cause = in_time(guard.ttl(), "the holder of a broken lock is notified", guard.lost()).await;
-    check_until(end, cause == LostCause::Revoked, &format!("the guard of a broken lock reports the cause {cause:?}"));
+    let cause = loss_of(&guard, guard.ttl(), "the holder of a broken lock is notified").await;
+    assert_eq!(cause, LostCause::Revoked, "the cause (left) that the guard of a broken lock reports");
     // The release must report the loss, even if no other client has taken the lock.
     let lease = acquire_now(&one, &context.request("c")).await;
     assert!(two.break_lock(&context.key("c"), &lease.holder()).or_fail("break_lock").await, "the holder was not found");

@@ -4,8 +4,8 @@ use super::inject::{Round, SOON, deliver, for_first_requests, guard_of, release_
 use super::variants::{key_of, modes, rival};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_again, acquire_now, eventually, inspect,
-    is_unused, now, release, sleep, wait_for, within,
+    CaseContext, Client, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_again, acquire_now, can_check_the_queue,
+    eventually, inspect, is_unused, now, release, sleep, wait_for, within,
 };
 use crate::proxy::{Action, Direction, Requests, Rule};
 use dlock_core::backend::{Attempt, Lease, Lifetime, Release, Request};
@@ -62,7 +62,7 @@ async fn waiter_that_gave_up_does_not_come_back(context: CaseContext) {
             }
             let info = inspect(&direct, &round.key()).await;
             let is_back = info.holders.iter().any(|holder| holder.id != lease.holder())
-                || info.waiters.as_ref().is_some_and(|waiters| !waiters.is_empty());
+                || can_check_the_queue(&context.capabilities) && info.waiters.iter().flatten().next().is_some();
             assert!(!is_back, "a waiter gave up, but has an entry after {}: {info:?}", round.fault());
             release(&lease).await;
         })

@@ -5,9 +5,9 @@ use super::variants::remaining_of;
 use crate::case::declare;
 use crate::context::{
     CaseContext, Client, Granted, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, STEADY, acquire_now, check_time, expect_held,
-    expect_holders, in_time, inspect, joined, now, only_holder, release, renew, sleep, wait_for, within,
+    expect_holders, in_time, inspect, joined, now, only_holder, release, renew, renew_in_time, sleep, wait_for, within,
 };
-use crate::delay::{check_until, late};
+use crate::delay::{late, loss_of};
 use crate::proxy::{Action, Requests};
 use dlock_core::backend::{Attempt, Lease, Lifetime, Release};
 use dlock_core::{Clock, Error, ErrorKind, LostCause, Moment, Ttl};
@@ -90,7 +90,7 @@ async fn renewed_lease_outlives_three_ttls(context: CaseContext) {
     while now() < end {
         sleep(lease.ttl() / 8).await;
         let sent = now();
-        renew(&lease).or_fail("a renewal").await;
+        renew_in_time(&lease).await;
         let left = lease.deadline().at().since(sent);
         assert!(left > lease.ttl() / 2, "after a renewal, only {left:.1?} of the TTL of {:?} are left", lease.ttl());
         let attempt = two.try_acquire(&context.request("a")).or_fail("try_acquire").await;
@@ -106,7 +106,7 @@ async fn lock_of_a_dead_holder_is_free_after_many_renewals(context: CaseContext)
     let [one, two] = context.clients().await;
     let lease = acquire_now(&one, &context.request_for("a", context.steady_ttl())).await;
     for _ in 0..30 {
-        renew(&lease).or_fail("a renewal").await;
+        renew_in_time(&lease).await;
     }
     let renewed = now();
     let next = wait_for(&two, &context.request("a")).granted("the lease expires").await;
@@ -120,11 +120,11 @@ async fn lock_of_a_dead_holder_is_free_after_many_renewals(context: CaseContext)
 
 /// Client `one` acquires the lock and loses it to client `two`. Returns the lost lease and the new one.
 async fn taken(context: &CaseContext, [one, two]: [&Client; 2]) -> (Arc<dyn Lease>, Arc<dyn Lease>) {
-    let lease = acquire_now(one, &context.short_request("a")).await;
-    if context.capabilities.lifetime == Lifetime::Session {
-        let end = lease.deadline().at();
+    let has_session = context.capabilities.lifetime == Lifetime::Session;
+    let lease = acquire_now(one, &if has_session { context.request("a") } else { context.short_request("a") }).await;
+    if has_session {
         let broken = two.break_lock(&context.key("a"), &lease.holder()).or_fail("break_lock").await;
-        check_until(end, broken, "break_lock did not find the holder");
+        assert!(broken, "break_lock did not find the holder");
     }
     let next = wait_for(two, &context.request("a")).granted("another client takes the lock").await;
     (lease, next.lease)
@@ -316,7 +316,7 @@ async fn holder_is_notified_that_its_session_ended(context: CaseContext) {
     let locks = context.builder(one.clone()).ttl(context.steady_ttl()).build().expect("a client");
     let guard = locks.lock(context.name("a")).acquire().or_fail("acquire").await;
     context.harness.end_session(&one).await.expect("the harness ends the session");
-    let cause = in_time(guard.ttl(), "the holder is notified that its session ended", guard.lost()).await;
+    let cause = loss_of(&guard, guard.ttl(), "the holder is notified that its session ended").await;
     assert!(
         matches!(cause, LostCause::SessionEnded | LostCause::Revoked | LostCause::Expired),
         "the session ended, but the guard reported another cause: {cause}"

@@ -7,6 +7,7 @@ pub(crate) mod attempts;
 pub(crate) mod auth;
 pub(crate) mod basics;
 pub(crate) mod batches;
+pub(crate) mod busy_reads;
 pub(crate) mod cancellation;
 pub(crate) mod clock_readings;
 pub(crate) mod crowds;

@@ -6,7 +6,7 @@ use crate::context::{
     CaseContext, Must, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, STEADY, acquire_now, check_time, eventually, expect_held,
     expect_holders, in_time, joined, now, release, sleep, wait_for, wait_through_faults, within,
 };
-use crate::delay::{failed, late, lost};
+use crate::delay::{failed, late, loss_of, lost};
 use crate::proxy::{Action, Direction, Proxy, Requests};
 use crate::unchecked::{not_checked, testing};
 use dlock_core::backend::{Attempt, Lifetime, Release};
@@ -320,7 +320,7 @@ async fn survives_a_restart(context: &CaseContext, part: &str, ttl: Duration) ->
         guard.release().or_fail("release").await;
     } else {
         // The next renewal detects that the store has lost the lock.
-        let cause = in_time(ttl, "the holder is notified that it lost its lock in a restart", guard.lost()).await;
+        let cause = loss_of(&guard, guard.ttl(), "the holder is notified that it lost its lock in a restart").await;
         let is_plausible = matches!(cause, LostCause::Revoked | LostCause::SessionEnded | LostCause::Expired);
         assert!(is_plausible, "the holder lost its lock in a restart, but the guard reported another cause: {cause}");
     }

@@ -1,7 +1,7 @@
 //! The cases of the group `parking` that try each call in each state of a lock, and with faults.
 
 use super::inject::{for_first_requests, retry};
-use super::parking::parks_behind;
+use super::parking::{PARKS_ELSEWHERE, parks_behind};
 use super::variants::{key_of, remaining_of};
 use crate::case::declare;
 use crate::context::{
@@ -9,7 +9,7 @@ use crate::context::{
     now, only_holder, release, sleep,
 };
 use crate::proxy::Action;
-use crate::unchecked::{ignore, testing};
+use crate::unchecked::{ignore, stop, testing};
 use dlock_core::backend::{Lease, Lifetime, Parked, Request};
 use dlock_core::{Effect, FencingToken, HolderId, LockKey, Mode, Ttl};
 use futures_util::future::join_all;
@@ -203,7 +203,7 @@ async fn failed_call_ends_in_time_and_is_in_doubt(context: CaseContext) {
         let proxy = context.proxy().await;
         let client = context.impatient_client(&proxy).await;
         if !parks_behind(&context.with_suffix(call), &proxy, &client).await {
-            return ignore("the parked locks are in a store without the proxy");
+            stop(PARKS_ELSEWHERE);
         }
         for action in [Action::LoseReply, Action::Stall] {
             for_first_requests(&context, &proxy, call, action, 2, async |round| {

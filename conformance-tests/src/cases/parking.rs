@@ -8,7 +8,7 @@ use crate::context::{
 };
 use crate::delay::check_until;
 use crate::proxy::{Action, Proxy, Requests};
-use crate::unchecked::ignore;
+use crate::unchecked::{ignore, not_checked, stop};
 use dlock_core::backend::Lifetime;
 use dlock_core::{ErrorKind, Locks};
 use futures_util::future::{join, join_all};
@@ -48,7 +48,11 @@ pub(super) async fn parking_client(context: &CaseContext) -> Option<Client> {
     client.can_park().then_some(client)
 }
 
-/// Whether `client` parks locks in a store behind `proxy`. A backend with two stores may keep them in the other one.
+pub(super) const PARKS_ELSEWHERE: &str =
+    "faults in park, prolong and adopt; let Harness::proxied_client send these calls through the proxy";
+
+/// Whether `client` parks locks in a store behind `proxy`. A backend with two stores may keep them in the other one,
+/// and the run then reports that.
 pub(super) async fn parks_behind(context: &CaseContext, proxy: &Proxy, client: &Client) -> bool {
     if !client.can_park() {
         return false;
@@ -61,6 +65,9 @@ pub(super) async fn parks_behind(context: &CaseContext, proxy: &Proxy, client: &
     let is_behind = requests.seen() > 0;
     for holder in retry("inspect", async || client.inspect(first.key()).await).await.holders {
         retry("break_lock", async || client.break_lock(first.key(), &holder.id).await).await;
+    }
+    if !is_behind {
+        not_checked(PARKS_ELSEWHERE);
     }
     is_behind
 }
@@ -360,7 +367,7 @@ async fn failed_ticket_leaves_nothing(context: CaseContext) {
     let proxy = context.proxy().await;
     let locks = context.steady_locks_through(&proxy).await;
     if !parks_behind(&context, &proxy, locks.backend()).await {
-        return ignore("the parked locks are not behind the proxy");
+        stop(PARKS_ELSEWHERE);
     }
     let ttl = context.steady_ttl();
     // A shorter ticket would end by itself.
@@ -384,7 +391,7 @@ async fn failed_adoption_leaves_nothing(context: CaseContext) {
     let proxy = context.proxy().await;
     let locks = context.steady_locks_through(&proxy).await;
     if !parks_behind(&context, &proxy, locks.backend()).await {
-        return ignore("the parked locks are not behind the proxy");
+        stop(PARKS_ELSEWHERE);
     }
     let owner = context.locks().await;
     for_each_request(&context, &proxy, &[Action::LoseReply], async |round| {

@@ -1,7 +1,7 @@
 //! The cases of the group `modes` for several permits that become free at once, for large limits, and for limits that
 //! change.
 
-use super::variants::{CROWDED, key_of, mixes_limits, permit};
+use super::variants::{CROWDED, cut_short, key_of, mixes_limits, permit};
 use crate::case::declare;
 use crate::context::{
     CaseContext, Must, NOTICED, OrFail, PATIENCE, acquire_now, check_time, expect_held, now, release, renew, sleep,
@@ -65,6 +65,8 @@ async fn large_limit_has_room_for_all_its_holders(context: CaseContext) {
     }
     if leases.len() == LIMIT as usize {
         expect_held(&client, &request()).await;
+    } else {
+        cut_short("a lock with 260 permits in use");
     }
     for lease in &leases {
         release(lease).await;

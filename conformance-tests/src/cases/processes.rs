@@ -71,7 +71,7 @@ const LIBFAKETIME: [&str; 3] = [
 async fn wall_clock_of_a_client_does_not_matter(context: CaseContext) {
     let library = LIBFAKETIME.into_iter().find(|path| std::path::Path::new(path).exists());
     let Some(library) = library else {
-        return crate::unchecked::not_checked("this case needs libfaketime; get it by: apt-get install faketime");
+        crate::unchecked::stop("this case needs libfaketime; get it by: apt-get install faketime");
     };
     let slow = [("LD_PRELOAD", library), ("FAKETIME", "-3600s"), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")];
     let client = context.client().await;

@@ -2,6 +2,7 @@
 
 use super::notes::{notes_of, text_of, write};
 use super::purging::{Purging, idle};
+use super::similar::similar_to;
 use crate::case::declare;
 use crate::context::{
     CaseContext, Client, OrFail, PATIENCE, acquire_now, answered, eventually, expect_held, joined, release,
@@ -53,7 +54,7 @@ async fn deletion_needs_the_current_version(context: CaseContext) {
     // A withdrawal changes only the version (rule R3).
     let second = purging.write(&key, &idle()).await;
     expect_refused(first.clone(), "the version from before a write of the same record").await;
-    for similar in second.similar() {
+    for similar in similar_to(&second) {
         // The store may reject a version that it can't have issued.
         let _ = purging.store.delete(&key, &similar).await;
         assert!(purging.has(&key).await, "Purge::delete took the version {similar:?} for {second:?}");

@@ -2,12 +2,11 @@
 
 use super::inject::{for_each_request, interrupted, retry};
 use super::purging::{Purging, idle, stop_if_unsupported};
+use crate::Proxy;
 use crate::case::declare;
 use crate::context::{CaseContext, OP_TIMEOUT, PATIENCE, acquire_now, now, release, within};
-use crate::harness::ADD_A_PROXY;
+use crate::hooks::CONNECTION_FAULTS;
 use crate::proxy::{Action, Requests};
-use crate::unchecked::{does_not_apply, stop};
-use crate::{Fault, Proxy};
 use dlock_core::{Error, ErrorKind, LockKey, Result};
 use futures_util::TryStreamExt;
 use std::time::Duration;
@@ -24,16 +23,8 @@ declare! {
 /// connection.
 async fn connect(context: &CaseContext, op_timeout: Duration) -> (Purging, Proxy, Purging) {
     let direct = Purging::connect(context).await;
-    if !context.harness.faults().contains(&Fault::Proxy) {
-        if direct.store.read_clock().is_some() && !context.can(Fault::LateRequests) {
-            does_not_apply("the store has no connection");
-        }
-        stop(ADD_A_PROXY);
-    }
-    let proxy = context.proxy().await;
-    let store =
-        retry("Harness::purging_store", async || context.harness.purging_store(Some(&proxy), op_timeout).await).await;
-    let proxied = Purging::from(store.expect("Harness::purging_store returned None for a proxy"));
+    let proxy = context.own_proxy(direct.store.read_clock().is_some()).await.or_stop(CONNECTION_FAULTS);
+    let proxied = Purging::from(context.purging_store(Some(&proxy), op_timeout).await.or_stop(CONNECTION_FAULTS));
     // The first deletion may send further requests, for example to test the server.
     let key = context.key("first");
     direct.write(&key, &idle()).await;

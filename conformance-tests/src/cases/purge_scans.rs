@@ -3,7 +3,7 @@
 use super::purging::{Purging, idle};
 use crate::case::declare;
 use crate::context::{CaseContext, NOTICED, OrFail, PATIENCE, acquire_now, now, release, sleep};
-use crate::unchecked::not_checked;
+use crate::unchecked::stop;
 use dlock_core::LockKey;
 use dlock_core::backend::record::{ClockReading, Record};
 use futures_util::{StreamExt, stream};
@@ -80,9 +80,7 @@ async fn scan_takes_its_time_in_the_right_unit(context: CaseContext) {
     let found = purging.scan(context.prefix(), UNUSED_FOR).await;
     let age = now().since(began);
     if age + ROUNDING + purging.store.clock_margin() >= UNUSED_FOR {
-        return not_checked(
-            "the unit of Purge::scan_unused, because the calls or RecordStore::clock_margin took over 99 s",
-        );
+        stop("the unit of Purge::scan_unused, because the calls or RecordStore::clock_margin took over 99 s");
     }
     assert!(
         found.is_empty(),
@@ -131,7 +129,7 @@ async fn every_write_counts_as_a_use(context: CaseContext) {
         // The calls took so long that the record may really be that old.
         unused_for *= 2;
     }
-    not_checked("Purge::scan_unused after a write, because the calls or RecordStore::clock_margin took over 15 s");
+    stop("Purge::scan_unused after a write, because the calls or RecordStore::clock_margin took over 15 s");
 }
 
 async fn write_again(purging: &Purging, writes: Vec<(Write, &LockKey)>) {

@@ -1,7 +1,6 @@
 //! [`Purging`]: how the cases of the group `purge` reach the store.
 
 use crate::any_store::{AnyPurge, AnyVersion};
-use crate::case::stop_unless_it_has_records;
 use crate::context::{CaseContext, NOTICED, OrFail, PATIENCE, answered, now, sleep};
 use crate::unchecked::{blame, stop};
 use dlock_core::backend::record::{Change, Purge, Record, Snapshot, SwapOutcome};
@@ -30,22 +29,20 @@ pub(super) fn idle() -> Record {
     Record { last_token: 7, last_exclusive: 7, ..Record::default() }
 }
 
+pub(super) const NO_DELETION: &str =
+    "Purge::delete, which fails with Unsupported; use a server that can delete a record by its version";
+
 /// Ends the case as not checked if the server can't delete by version. Such a store never purges, which is safe.
 pub(super) fn stop_if_unsupported(deleted: &Result<bool>) {
     if deleted.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unsupported) {
-        stop("Purge::delete fails with Unsupported; use a server that can delete a record by its version");
+        stop(NO_DELETION);
     }
 }
 
 impl Purging {
     /// Connects a new client. Ends the case if the harness offers no [`Purge`].
     pub(super) async fn connect(context: &CaseContext) -> Self {
-        let call = "Harness::purging_store";
-        if let Some(store) = answered(call, || context.harness.purging_store(None, PATIENCE)).or_fail(call).await {
-            return store.into();
-        }
-        stop_unless_it_has_records(context).await;
-        stop("Purge::scan_unused and Purge::delete; if your store has them, implement Harness::purging_store")
+        context.purging_store(None, PATIENCE).await.or_stop("Purge::scan_unused and Purge::delete").into()
     }
 
     pub(super) async fn read(&self, key: &LockKey) -> Snapshot<AnyVersion> {

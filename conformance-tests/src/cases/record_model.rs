@@ -3,7 +3,7 @@
 use super::row::{LIMIT, Row, store};
 use crate::Fault;
 use crate::any_store::{AnyRecordStore, AnyVersion};
-use crate::case::declare;
+use crate::case::{Requirement, declare};
 use crate::context::{CaseContext, OrFail, now};
 use crate::unchecked::{blame, ignore};
 use dlock_core::backend::record::{Change, Entry, Holder, Record, Snapshot, SwapOutcome, Waiter};
@@ -49,7 +49,7 @@ async fn bulk_calls_accept_their_largest_size(context: CaseContext) {
         let found = model.read_many(&all).await;
         found.iter().zip(&all).for_each(|(found, &index)| model.check("`swap_many` or `read_many`", index, found));
     }
-    if context.can(Fault::Garbage) {
+    if context.can_check("read_many with a corrupt record", &[Requirement::Can(Fault::Garbage)]) {
         let keys = [model.rows[0].key.clone(), context.key("garbage")];
         context.harness.put_garbage(&keys[1]).await.expect("the harness writes garbage");
         let found = model.stores[0].read_many(&keys, now() + LIMIT).or_fail("read_many with one corrupt record").await;

@@ -6,7 +6,7 @@ use super::tokens::clock_passes;
 use super::variants::CROWDED;
 use crate::Fault;
 use crate::any_store::AnyVersion;
-use crate::case::declare;
+use crate::case::{Requirement, declare};
 use crate::context::{CaseContext, Must, NOTICED, OrFail, acquire_now, in_time, joined, now, release, sleep};
 use dlock_core::HolderId;
 use dlock_core::backend::record::{Change, Entry, Record, SwapOutcome, Waiter};
@@ -69,10 +69,8 @@ async fn version_is_never_used_again(context: CaseContext) {
         row.version = next.expect("a swap with the present version was refused");
         check(&row.version, "the content of the record came back");
     }
-    if !context.can(Fault::Purge) {
-        return crate::unchecked::not_checked(
-            "add Fault::Purge, to check the version of a record that is created again",
-        );
+    if !context.can_check("the version of a record that is created again", &[Requirement::Can(Fault::Purge)]) {
+        return;
     }
     for _ in 0..3 {
         clock_passes(row.record.last_token).await;

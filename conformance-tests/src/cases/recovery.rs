@@ -4,14 +4,15 @@ use super::inject::{RECOVERY, Round, SOON, deliver, for_first_requests, release_
 use super::tokens::clock_passes;
 use super::variants::{Origin, expect_stored, key_of, modes, permit, remaining_of, rival};
 use crate::Fault;
-use crate::case::declare;
+use crate::case::{Requirement, declare};
 use crate::context::{
-    CaseContext, Client, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, check_time, eventually, expect_held,
-    expect_holders, in_time, inspect, is_unused, now, release, renew, sleep, wait_for, wait_through_faults, waiters,
-    within,
+    CaseContext, Client, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, can_check_the_queue, check_time,
+    eventually, expect_held, expect_holders, in_time, inspect, is_unused, now, release, renew_in_time, sleep, wait_for,
+    wait_through_faults, waiters, within,
 };
 use crate::delay::{QUEUE_TTL, check_until};
 use crate::proxy::{Action, Direction};
+use crate::unchecked::not_checked;
 use dlock_core::backend::{Attempt, Lifetime};
 use dlock_core::{Effect, ErrorKind, Mode};
 use futures_util::future::join_all;
@@ -32,8 +33,12 @@ declare! {
 async fn waiter_keeps_its_place_after_a_fault_in_any_request(context: CaseContext) {
     let direct = context.client().await;
     let mut actions = vec![Action::LoseRequest, Action::LoseReply];
-    actions.extend(context.can(Fault::LateRequests).then_some(Action::Hold));
-    actions.extend(context.can(Fault::Twice).then_some(Action::Twice));
+    if context.can_check("a waiter whose request arrives late", &[Requirement::Can(Fault::LateRequests)]) {
+        actions.push(Action::Hold);
+    }
+    if context.can_check("a waiter whose request arrives twice", &[Requirement::Can(Fault::Twice)]) {
+        actions.push(Action::Twice);
+    }
     join_all(actions.into_iter().map(async |action| {
         let proxy = context.proxy().await;
         let client = context.impatient_client(&proxy).await;
@@ -246,10 +251,13 @@ async fn every_change_survives_a_restart(context: CaseContext) {
         // Wait before renewing, so that a lost renewal changes the expiry time by more than the tolerance of the check
         // below.
         sleep(context.capabilities.lateness.min(SOON) + NOTICED).await;
+        if context.capabilities.lateness > SOON {
+            not_checked("whether a restart undoes a renewal; a lateness of more than 8 s hides that");
+        }
     }
     let renewed = now();
     for (_, _, lease) in &held {
-        renew(lease).or_fail("a renewal").await;
+        renew_in_time(lease).await;
     }
     context.harness.restart().await.expect("the harness restarts the server");
     let three = context.client().await;
@@ -328,7 +336,7 @@ async fn waiter_whose_entry_vanished_in_an_outage_queues_again(context: CaseCont
     context.queued(&direct, "expired", 0).await;
     proxy.heal().await;
     for (cause, lease, old_id, waiting) in locks {
-        if context.capabilities.shows.waiters {
+        if can_check_the_queue(&context.capabilities) {
             let is_back = async || waiting.is_finished() || !waiters(&direct, &context.key(cause)).await.is_empty();
             eventually(PATIENCE, &format!("a waiter whose entry was {cause} rejoins the queue"), is_back).await;
         } else {

@@ -6,9 +6,9 @@ use super::variants::needs_a_rival;
 use crate::case::declare;
 use crate::context::{
     CaseContext, Must, OrFail, PATIENCE, STEADY, acquire_now, answered, eventually, expect_held, is_unused, now,
-    release, retry, sleep, wait_through_faults, within,
+    release, renewal_failed, retry, sleep, wait_through_faults, within,
 };
-use crate::delay::{failed, lost};
+use crate::delay::lost;
 use crate::harness::UNNAMED_REFUSAL;
 use crate::unchecked::{blame, stop, testing};
 use dlock_core::backend::Attempt;
@@ -98,7 +98,7 @@ async fn rival_checks_a_renewal(context: &CaseContext, refusal: &str) {
     let renewed = during(context, refusal, async { lease.renew(now() + ttl / 4).await }).await;
     if lease.deadline().at() <= granted {
         match renewed {
-            Err(error) if error.kind() == ErrorKind::LeaseLost => failed("a refused renewal", &error),
+            Err(error) if error.kind() == ErrorKind::LeaseLost => renewal_failed("a refused renewal", &lease, &error),
             _ => return,
         }
     }

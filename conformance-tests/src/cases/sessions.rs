@@ -2,15 +2,15 @@
 
 use super::inject::{SOON, for_first_requests, retry};
 use super::variants::{CROWDED, key_of, modes, rival};
+use crate::Proxy;
 use crate::case::declare;
 use crate::context::{
     CaseContext, Client, Must, NOTICED, OP_TIMEOUT, PATIENCE, acquire_now, eventually, expect_holders, in_time,
     inspect, is_unused, joined, list, now, release, sleep, wait_for, waiters, within,
 };
-use crate::delay::late;
+use crate::delay::{loss_of, lost};
 use crate::proxy::{Action, Requests};
 use crate::unchecked::ignore;
-use crate::{Fault, Proxy};
 use dlock_core::{ErrorKind, Lock, LockGuard, Locks, LostCause, Mode};
 use futures_util::future::join_all;
 use std::time::Duration;
@@ -18,6 +18,7 @@ use std::time::Duration;
 declare! {
     sessions:
     watch_sees_a_deletion_since_the_read [Session];
+    holder_notices_a_break_after_a_compaction Alone [Session];
     holder_notices_a_break_at_any_time Slow [Session];
     holder_notices_a_break_after_a_fault Slow [Session, Can(Proxy)];
     holder_notices_a_break_after_a_restart Alone Slow [Session, Can(Restart)];
@@ -43,8 +44,7 @@ async fn break_lock(breaker: &Client, guard: &LockGuard) {
 
 /// The application makes no call, so only the client's watch can detect the loss.
 async fn expect_loss(guard: &LockGuard, when: &str) {
-    let what = format!("a holder learns that its lock was broken {when}");
-    within(guard.ttl() + SOON, &what, guard.lost()).await;
+    loss_of(guard, guard.ttl() + SOON, &format!("a holder learns that its lock was broken {when}")).await;
 }
 
 /// Acquires an exclusive lock whose TTL is long enough for the guard to outlast a fault.
@@ -58,9 +58,7 @@ async fn hold(context: &CaseContext, locks: &Locks, part: &str) -> LockGuard {
 async fn break_valid_lock(context: &CaseContext, locks: &Locks, breaker: &Client, mut guard: LockGuard) -> LockGuard {
     let end = now() + PATIENCE;
     while !guard.is_valid() {
-        if now() >= end {
-            late("after a fault, the client keeps losing locks that no client has broken".to_owned());
-        }
+        assert!(now() < end, "after a fault, the client keeps losing locks that no client has broken");
         guard = hold(context, locks, &format!("again{}", guard.holder())).await;
         sleep(NOTICED).await;
     }
@@ -80,6 +78,37 @@ async fn watch_sees_a_deletion_since_the_read(context: CaseContext) {
     }
 }
 
+/// The store discards the revisions that created the entries of some waiters. As holders, they then watch these
+/// entries.
+async fn holder_notices_a_break_after_a_compaction(context: CaseContext) {
+    let locks = context.locks().await;
+    let other = context.client().await;
+    let mut waits = Vec::new();
+    for mode in modes(&context, 1) {
+        let part = key_of(mode);
+        let first = acquire_now(&other, &context.request(&part).with_mode(rival(mode))).await;
+        let waiting = tokio::spawn(lock(&context, &locks, &part, mode).ttl(context.ttl(6_000)).acquire());
+        context.queued(&other, &part, 1).await;
+        waits.push((mode, first, waiting));
+    }
+    // A compaction keeps the newest revision.
+    release(&acquire_now(&other, &context.request("unused")).await).await;
+    context.compact(&context.key("unused")).await.or_leave_out("a watch after the store has discarded its history");
+    join_all(waits.into_iter().map(async |(mode, first, waiting)| {
+        release(&first).await;
+        let guard = joined(within(PATIENCE, "the waiter gets the lock after a compaction", waiting).await);
+        let guard = guard.must("acquire");
+        // Let the holder begin its watch.
+        sleep(NOTICED).await;
+        if !guard.is_valid() {
+            lost("a holder lost its lock after a compaction", guard.lost().await);
+        }
+        break_lock(&other, &guard).await;
+        expect_loss(&guard, &format!("after a compaction ({mode})")).await;
+    }))
+    .await;
+}
+
 /// What happens before the lock is broken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Before {
@@ -87,32 +116,25 @@ enum Before {
     Pause,
     /// Another client joins the queue and leaves it again.
     OtherWaiter,
-    /// The holder waits for the lock. Meanwhile, the store may discard the revision that created the holder's entry.
-    Compaction,
+    /// The holder has waited for the lock.
+    Wait,
 }
 
 async fn holder_notices_a_break_at_any_time(context: CaseContext) {
     let locks = context.locks().await;
     let other = context.client().await;
-    let events = [Before::Nothing, Before::Pause, Before::OtherWaiter, Before::Compaction];
+    let events = [Before::Nothing, Before::Pause, Before::OtherWaiter, Before::Wait];
     let variants = modes(&context, 1).into_iter().flat_map(|mode| events.map(|before| (before, mode)));
-    // Only one compaction runs at a time, because a store may refuse to compact an older revision.
-    let compacting = tokio::sync::Mutex::new(());
     join_all(variants.map(async |(before, mode)| {
         let part = key_of((before, mode));
         let rival = context.request(&part).with_mode(rival(mode));
         let lock = lock(&context, &locks, &part, mode);
-        let guard = if before == Before::Compaction {
+        let guard = if before == Before::Wait {
             let first = acquire_now(&other, &rival).await;
             let waiting = tokio::spawn(lock.acquire());
             context.queued(&other, &part, 1).await;
-            release(&acquire_now(&other, &context.request(&format!("{part}unused"))).await).await;
-            if context.can(Fault::Purge) {
-                let _compacting = compacting.lock().await;
-                context.harness.purge(&context.key(&format!("{part}unused"))).await.expect("the harness purges a lock");
-            }
             release(&first).await;
-            joined(within(PATIENCE, "the waiter gets the lock after a compaction", waiting).await)
+            joined(within(PATIENCE, "the waiter gets the lock", waiting).await)
         } else {
             lock.acquire().await
         };

@@ -1,9 +1,10 @@
 //! Uses pairs of values that a loose comparison takes for the same. `exclusion` has the case for keys.
 
 use super::row::{read, store};
+use crate::any_store::AnyVersion;
 use crate::case::declare;
 use crate::context::{CaseContext, OrFail, PATIENCE, acquire_now, expect_held, expect_holders, inspect, now, release};
-use crate::unchecked::blame;
+use crate::unchecked::{blame, not_checked};
 use dlock_core::HolderId;
 use dlock_core::backend::Request;
 use dlock_core::backend::record::{Change, Record, SwapOutcome};
@@ -56,13 +57,22 @@ async fn holder_ids_are_compared_exactly(context: CaseContext) {
     }
 }
 
+/// Returns versions that a loose comparison takes for `version`. If the suite can't make any, the run reports that.
+pub(super) fn similar_to(version: &AnyVersion) -> Vec<AnyVersion> {
+    let similar = version.similar();
+    if similar.is_empty() {
+        not_checked("versions that are similar to the present one; use u64, i64 or a String without a colon");
+    }
+    similar
+}
+
 async fn versions_are_compared_exactly(context: CaseContext) {
     let client = context.client().await;
     let store = store(&context).await;
     let key = context.key("a");
     let lease = acquire_now(&client, &context.request("a")).await;
     let (record, version) = read(&store, &key).await.expect("a lock is held, but the store has no record of it");
-    for expected in version.similar() {
+    for expected in similar_to(&version) {
         let next = Record { last_token: record.last_token + 1, ..record.clone() };
         let change = Change {
             key: key.clone(),
@@ -74,11 +84,6 @@ async fn versions_are_compared_exactly(context: CaseContext) {
         // The store may reject a version that it can't have issued.
         let is_written = matches!(store.swap(&change).await, Ok(SwapOutcome::Written { .. }));
         assert!(!is_written, "a swap expected the version {:?}, and succeeded at {version:?}", change.expected);
-    }
-    if version.similar().is_empty() {
-        crate::unchecked::not_checked(
-            "the suite can't make similar versions; use u64, i64 or a String without a colon",
-        );
     }
     release(&lease).await;
 }

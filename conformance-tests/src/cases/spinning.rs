@@ -1,11 +1,10 @@
 //! The case of the group `waiting` for waiters that don't pause. A busy machine only lowers the numbers that it checks.
 
 use super::row::Row;
-use crate::Fault;
 use crate::case::declare;
 use crate::context::{CaseContext, NOTICED, OrFail, PATIENCE, acquire_now, now, release, sleep, within};
-use crate::proxy::Requests;
-use crate::unchecked::testing;
+use crate::proxy::{Proxy, Requests};
+use crate::unchecked::{not_checked, testing};
 use dlock_core::HolderId;
 use dlock_core::backend::Attempt;
 use std::cell::Cell;
@@ -26,12 +25,19 @@ const WAKE_UPS_PER_REQUEST: u32 = 5;
 
 #[allow(clippy::future_not_send, reason = "a case runs on one thread")]
 async fn waiter_pauses_between_its_requests(context: CaseContext) {
+    let store = context.record_store().await.or_leave_out("whether wait_for_change pauses");
+    let is_on_this_machine = store.as_ref().is_some_and(|store| store.read_clock().is_some());
+    // The suite's own proxy would replace the store's pauses.
+    let proxy = context.own_proxy(is_on_this_machine).await.or_leave_out("how many requests a waiter sends");
+    if !cfg!(target_os = "linux") {
+        not_checked("the CPU time of a waiter; run the suite on Linux");
+    }
     let store_pauses = async {
-        if context.can(Fault::RecordStore) {
+        if store.is_some() {
             testing(|| Some("`wait_for_change`".to_owned()), store_pauses(&context)).await;
         }
     };
-    tokio::join!(backend_pauses(&context), store_pauses);
+    tokio::join!(backend_pauses(&context, proxy), store_pauses);
 }
 
 async fn store_pauses(context: &CaseContext) {
@@ -52,11 +58,9 @@ async fn store_pauses(context: &CaseContext) {
 }
 
 #[allow(clippy::future_not_send, reason = "a case runs on one thread")]
-async fn backend_pauses(context: &CaseContext) {
+async fn backend_pauses(context: &CaseContext, proxy: Option<Proxy>) {
     let holder = context.client().await;
     let lease = acquire_now(&holder, &context.request("a")).await;
-    // The suite's own proxy replaces the store's pauses.
-    let proxy = if context.harness.faults().contains(&Fault::Proxy) { Some(context.proxy().await) } else { None };
     let client = match &proxy {
         Some(proxy) => context.client_through(proxy).await,
         None => context.client().await,

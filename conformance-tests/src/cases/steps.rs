@@ -1,13 +1,13 @@
 //! The cases of the group `parking` for steps under a ticket (rule P6).
 
 use super::inject::{deliver, for_first_requests, interrupted, retry};
-use super::parking::{parking_client, parks_behind, with_outage};
+use super::parking::{PARKS_ELSEWHERE, parking_client, parks_behind, with_outage};
 use super::races::patient_client;
 use super::variants::remaining_of;
 use crate::case::declare;
 use crate::context::{CaseContext, Client, OP_TIMEOUT, OrFail, PATIENCE, acquire_again, inspect, only_holder};
 use crate::proxy::{Action, Proxy};
-use crate::unchecked::ignore;
+use crate::unchecked::{ignore, stop};
 use dlock_core::backend::{Parked, Request};
 use dlock_core::{Locks, Ticket, Ttl};
 use std::time::Duration;
@@ -42,8 +42,7 @@ async fn step_client(context: &CaseContext, proxy: Option<&Proxy>) -> Option<Cli
     if let Some(proxy) = proxy
         && !parks_behind(context, proxy, &context.client_through(proxy).await).await
     {
-        ignore("the parked locks are not behind the proxy");
-        return None;
+        stop(PARKS_ELSEWHERE);
     }
     Some(client)
 }

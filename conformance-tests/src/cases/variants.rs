@@ -14,6 +14,14 @@ use std::time::Duration;
 /// missed notification, because it delays a waiter by much more than this.
 pub(crate) const CROWDED: Duration = Duration::from_secs(1);
 
+pub(crate) const SHOW_REMAINING: &str =
+    "how long the store keeps a lease that outlasts the case; show `remaining` in inspect";
+
+/// Reports that a case has stopped acquiring locks to save time, and so has not reached what `check` names.
+pub(crate) fn cut_short(check: &str) {
+    not_checked(format!("{check}; it needs a faster server or a machine that is less busy"));
+}
+
 pub(crate) fn permit(limit: u32) -> Mode {
     Mode::Permit { limit: NonZeroU32::new(limit).expect("a limit") }
 }
@@ -118,7 +126,7 @@ pub(crate) fn needs_a_rival(context: &CaseContext) -> bool {
 /// Returns the time that a holder has left. If `inspect` does not show it, the case counts as not checked.
 pub(crate) fn remaining_of(holder: &HolderInfo) -> Option<Duration> {
     if holder.remaining.is_none() {
-        not_checked("how long the store keeps a lease that outlasts the case; show `remaining` in inspect");
+        not_checked(SHOW_REMAINING);
     }
     holder.remaining
 }

@@ -8,7 +8,7 @@ use crate::context::{
     release, retry, sleep, wait_through_faults,
 };
 use crate::proxy::Action;
-use crate::unchecked::{does_not_apply, stop};
+use crate::unchecked::does_not_apply;
 use dlock_core::backend::Attempt;
 use dlock_core::{LockKey, Mode};
 use futures_util::future::join_all;
@@ -84,10 +84,7 @@ async fn dropped_watches_end_on_the_server(context: CaseContext) {
     const WAITS: usize = 20;
     /// The holder watches its entry, and each client may keep a few watches for all its locks.
     const KEPT: usize = 6;
-    let watches = async || {
-        let count = context.harness.watches().or_fail("Harness::watches").await;
-        count.unwrap_or_else(|| stop("whether a dropped watch ends on the server; implement Harness::watches"))
-    };
+    let watches = async || context.watches().await.or_stop("whether a dropped watch ends on the server");
     let before = watches().await;
     let [holder, client] = context.clients().await;
     let lease = acquire_now(&holder, &context.request("a")).await;

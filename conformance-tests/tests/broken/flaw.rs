@@ -108,7 +108,8 @@ flaws! {
     // The `SessionStore`.
     WatchStartsAtThePresent, RestoredWatchLosesEvents, HandOverReturnsTheOldRead, HandOverIgnoresItsOwnEntry,
     MoveProvesAHandOver, EndOfBothEntriesProvesAHandOver, DeleteComparesOnlyTheName, DroppedWatchStaysOpen,
-    WatchesBeginLate, DroppedWatchStaysUntilItsEvent,
+    WatchesBeginLate, DroppedWatchStaysUntilItsEvent, WatchHangsAfterACompaction, SilentConnectionKept,
+    InspectDropsVanishedEntries, KeysDropVanishedEntries,
     // The store on a TCP server. These come last.
     NoTimeLimits, NeverInDoubt, ConnectionKeptAfterATimeout, SwapIsResent, BrokenConnectionKept,
     ClosedConnectionIsNoRecord, WaitForTheConnectionHasNoLimit, BrokenConnectionIsAConflict, FailedReadUsesTheLastCopy,

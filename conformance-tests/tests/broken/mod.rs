@@ -6,6 +6,7 @@ pub(crate) mod detection;
 pub(crate) mod first_causes;
 mod flaw;
 mod lease;
+pub(crate) mod omissions;
 mod queues;
 mod remote;
 mod session;
@@ -15,7 +16,8 @@ mod without_queue;
 pub(crate) use caught::{CAUGHT, CAUGHT_WITHOUT_QUEUE, NAMED};
 pub(crate) use flaw::Flaw;
 pub(crate) use queues::Queues;
-pub(crate) use remote::{Remote, WithoutProxy};
+pub(crate) use remote::Remote;
+use remote::WithoutProxy;
 use store::Store;
 pub(crate) use without_queue::Waiters;
 

@@ -8,6 +8,8 @@ use async_trait::async_trait;
 use dlock_conformance::{Harness, Outcome, Report};
 use dlocks::backend::{Cancel, LockBackend};
 use dlocks::{Registry, Result as StoreResult, StoreUrl};
+use serde::Serialize;
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::sync::Arc;
 
@@ -51,7 +53,9 @@ pub(crate) async fn check(store: &StoreArgs, filter: String, json: bool) -> Resu
     let mut checked = tokio::task::spawn_blocking(move || {
         dlock_conformance::check_until(name, Arc::new(harness), &part_of_name, &stopped, |tested| {
             if !json {
+                let unchecked = tested.outcome.unchecked_parts();
                 let (mark, why) = match &tested.outcome {
+                    _ if !unchecked.is_empty() => ("ok", format!("; not checked: {}", unchecked.join(", "))),
                     Outcome::Passed => ("ok", String::new()),
                     // Most of these tests need faults, which a live store must not get. The closing line counts them.
                     Outcome::Ignored(_) if is_unfiltered => return,
@@ -65,7 +69,7 @@ pub(crate) async fn check(store: &StoreArgs, filter: String, json: bool) -> Resu
         })
     });
     let signal = tokio::select! {
-        report = &mut checked => return print_report(&report.map_err(std::io::Error::from)?, &filter, json),
+        report = &mut checked => return print_report(report.map_err(std::io::Error::from)?, &filter, json),
         signal = signals.terminated() => signal,
     };
     stop.fire();
@@ -78,10 +82,36 @@ pub(crate) async fn check(store: &StoreArgs, filter: String, json: bool) -> Resu
     std::process::exit(crate::exit::of_signal(signal).into())
 }
 
-fn print_report(report: &Report, filter: &str, json: bool) -> Result<ExitCode, Failure> {
+/// The report of a live store.
+#[derive(Serialize)]
+struct LiveReport {
+    #[serde(flatten)]
+    report: Report,
+    /// The checks that each passed test has left out.
+    not_checked: BTreeMap<&'static str, Vec<String>>,
+}
+
+impl LiveReport {
+    /// A test that has only left out some checks counts as passed, because the operator can't add what they need.
+    fn new(mut report: Report) -> Self {
+        let mut not_checked = BTreeMap::new();
+        for tested in &mut report.cases {
+            let unchecked: Vec<_> = tested.outcome.unchecked_parts().into_iter().map(str::to_owned).collect();
+            if !unchecked.is_empty() {
+                not_checked.insert(tested.case, unchecked);
+                tested.outcome = Outcome::Passed;
+            }
+        }
+        Self { report, not_checked }
+    }
+}
+
+fn print_report(report: Report, filter: &str, json: bool) -> Result<ExitCode, Failure> {
+    let live = LiveReport::new(report);
+    let report = &live.report;
     let (passed, _, failed) = report.counts();
     if json {
-        text::print(&(serde_json::to_string_pretty(report).map_err(std::io::Error::from)? + "\n"))?;
+        text::print(&(serde_json::to_string_pretty(&live).map_err(std::io::Error::from)? + "\n"))?;
     } else {
         text::print(&(report.explanation() + &report.closing_line() + "\n"))?;
     }

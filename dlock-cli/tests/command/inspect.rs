@@ -86,6 +86,20 @@ fn check_runs_the_suite_on_a_live_store() {
     assert_eq!(store.output(&["check", "no-such-case"]).status.code(), Some(64));
 }
 
+#[test]
+fn check_passes_a_test_that_leaves_out_a_check_and_names_that_check() {
+    let store = TestStore::local();
+    let case = "cancellation::dropped_guard_releases_the_lock";
+    let left_out = "leftovers that inspect does not show";
+    assert_eq!(
+        stdout(&store, &["check", case]),
+        format!("ok      {case}; not checked: {left_out}\nconformance: local 1 passed, 0 ignored, 0 failed\n")
+    );
+    let report: serde_json::Value = serde_json::from_str(&stdout(&store, &["check", "--json", case])).unwrap();
+    assert_eq!(report["cases"][0]["outcome"], "passed");
+    assert_eq!(report["not_checked"][case][0], left_out);
+}
+
 #[cfg(unix)]
 #[test]
 #[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]

@@ -24,6 +24,10 @@ impl Harness for FolderHarness {
         &[Fault::Purge, Fault::RecordStore]
     }
 
+    fn impossible_faults(&self) -> &'static [Fault] {
+        &[Fault::Restart, Fault::Password, Fault::Tls]
+    }
+
     async fn record_store(&self) -> Result<AnyRecordStore> {
         Ok(any_store(Folder::open(self.0.path())?))
     }

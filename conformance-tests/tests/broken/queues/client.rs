@@ -23,6 +23,8 @@ pub(super) struct Client {
     pub(super) proxy: Proxy,
     pub(super) number: i64,
     pub(super) flaw: Option<Flaw>,
+    /// With [`Flaw::SilentConnectionKept`], a request occupies the only connection until its reply arrives.
+    pub(super) connection: Arc<tokio::sync::Mutex<()>>,
 }
 
 #[derive(Debug)]
@@ -98,6 +100,26 @@ impl Client {
 
     /// The proxy sees `text` as the request.
     async fn send<T: Send + 'static>(
+        &self,
+        text: &str,
+        request: impl Fn(&mut Server) -> T + Send + Sync + 'static,
+    ) -> Result<T> {
+        if !self.has(Flaw::SilentConnectionKept) {
+            return self.carry(text, request).await;
+        }
+        let connection = self.connection.clone().lock_owned().await;
+        let client = self.clone();
+        let text = text.to_owned();
+        let exchange = async move {
+            let _connection = connection;
+            client.carry(&text, request).await
+        };
+        tokio::spawn(exchange)
+            .await
+            .unwrap_or_else(|_| Err(Error::new(ErrorKind::Unavailable, "the runtime has ended")))
+    }
+
+    async fn carry<T: Send + 'static>(
         &self,
         text: &str,
         request: impl Fn(&mut Server) -> T + Send + Sync + 'static,
@@ -231,9 +253,12 @@ impl SessionStore for Client {
         &self,
         _: &Session,
         key: &LockKey,
-        _: &Queue,
+        queue: &Queue,
         entries: &[QueueEntry],
     ) -> Result<(BoxFuture<'static, ()>, Option<Queue>)> {
+        if self.has(Flaw::WatchHangsAfterACompaction) && queue.revision < locked(&self.server).compacted {
+            return Ok((pending().boxed(), None));
+        }
         let (mut watch, latest) = self.begin_watch(key, &entries.iter().collect::<Vec<_>>()).await?;
         watch.outlives_its_future = self.has(Flaw::DroppedWatchStaysUntilItsEvent);
         let changed = async move { drop(watch.next().await) }.boxed();
@@ -296,15 +321,28 @@ impl SessionStore for Client {
 
     async fn inspect(&self, _: Option<&Session>, key: &LockKey) -> Result<LockInfo> {
         let read = key.clone();
-        self.send(key.as_str(), move |server| info(server, &read)).await
+        let mut info = self.send(key.as_str(), move |server| info(server, &read)).await?;
+        if self.has(Flaw::InspectDropsVanishedEntries) {
+            let read = key.clone();
+            let details = self.send(key.as_str(), move |server| server.queue(&read)).await?;
+            info.holders.retain(|holder| details.entries.iter().any(|entry| entry.id == holder.id));
+        }
+        Ok(info)
     }
 
     async fn keys(&self, _: Option<&Session>, prefix: &str) -> Result<Vec<LockKey>> {
         let start = prefix.to_owned();
-        let keys = move |server: &mut Server| {
-            server.entries().map(|(key, _)| key).filter(|key| key.as_str().starts_with(&start)).cloned().collect()
+        let entries = move |server: &mut Server| -> Vec<_> {
+            let entries = server.entries().filter(|(key, _)| key.as_str().starts_with(&start));
+            entries.map(|(key, stored)| (key.clone(), stored.entry.id.clone())).collect()
         };
-        self.send(&format!("keys {prefix}"), keys).await
+        let text = format!("keys {prefix}");
+        let mut found = self.send(&text, entries.clone()).await?;
+        if self.has(Flaw::KeysDropVanishedEntries) {
+            let again = self.send(&text, entries).await?;
+            found.retain(|entry| again.contains(entry));
+        }
+        Ok(found.into_iter().map(|(key, _)| key).collect())
     }
 
     async fn break_lock(&self, _: Option<&Session>, key: &LockKey, holder: &HolderId) -> Result<bool> {

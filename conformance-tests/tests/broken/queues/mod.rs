@@ -37,7 +37,7 @@ impl Queues {
     async fn connect(&self, proxy: Option<&Proxy>, op_timeout: Duration) -> Result<Client> {
         let number = locked(&self.server).next_revision();
         let proxy = proxy.cloned().unwrap_or_else(Proxy::in_process);
-        let client = Client { server: self.server.clone(), proxy, number, flaw: self.flaw };
+        let client = Client { server: self.server.clone(), proxy, number, flaw: self.flaw, connection: Arc::default() };
         let clock = Clock::system();
         let answer = clock.timeout_at(clock.now() + op_timeout, client.keys(None, "connect")).await;
         let no_answer = || Err(Error::new(ErrorKind::Unavailable, "no answer in time").with_effect(Effect::Unknown));
@@ -73,6 +73,12 @@ impl Harness for Queues {
 
     async fn watches(&self) -> Result<Option<usize>> {
         Ok(Some(locked(&self.server).watches.len()))
+    }
+
+    async fn compact(&self) -> Result<()> {
+        let mut server = locked(&self.server);
+        server.compacted = server.next_revision();
+        Ok(())
     }
 
     async fn end_session(&self, client: &Arc<dyn LockBackend>) -> Result<()> {

@@ -13,6 +13,8 @@ pub(super) type Event = Vec<(String, bool)>;
 pub(super) struct Server {
     /// Counts writes, sessions, watches and sent requests.
     revision: i64,
+    /// The server has discarded its history before this revision.
+    pub(super) compacted: i64,
     pub(super) sessions: HashMap<i64, Session>,
     queues: HashMap<LockKey, Vec<Stored>>,
     /// The server refuses a request for one of these entries if it was sent before that revision (rule R3).
