@@ -7,7 +7,7 @@ use crate::cli::StoreArgs;
 use crate::crontab::{CronJob, Crontab};
 use crate::exit::Failure;
 use crate::{messages, text};
-use dlocks::__private::{LineOptions, ONLY_STARTED, OpenTime, crontab_line};
+use dlocks::__private::{LineOptions, ONLY_STARTED, OpenTime, crontab_line, finish_runs};
 use dlocks::backend::locked;
 use dlocks::internal::{End, spawn_reporting, union};
 use dlocks::{Job, Locks, SpawnedJob};
@@ -162,8 +162,8 @@ impl Replica {
 
     fn let_finish(&mut self, spawned: Spawned) {
         while self.stopping.try_join_next().is_some() {}
-        // Each failed run is already reported.
-        self.stopping.spawn(async move { drop(spawned.handle.stop().await) });
+        // `dlock cron` waits for the store only when it closes its client, with a limit that fits a grace period.
+        self.stopping.spawn(async move { finish_runs(&spawned.handle).await });
     }
 
     /// Starts no further run, and waits for the present ones.
