@@ -154,6 +154,6 @@ impl Store {
     fn unconfirmed(&self) -> Error {
         let message = "the store has not responded within op_timeout; if the process exits now, others may wait until \
                        its leases expire";
-        self.locate(Error::new(ErrorKind::Unavailable, message).with_effect(Effect::Unknown))
+        self.locate(Error::new(ErrorKind::Unavailable, message).assumed().with_effect(Effect::Unknown))
     }
 }
