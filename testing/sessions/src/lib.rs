@@ -104,6 +104,8 @@ pub async fn observer_sees_only_whole_entries(observer: &Locks, candidates: &[Lo
             }
             let mut infos: Vec<_> = observer.list("k").try_collect().await.unwrap();
             infos.push(observer.inspect("k").await.unwrap());
+            // If all nodes keep vanishing, ZooKeeper reports its last listing without labels, and says so.
+            infos.retain(|info| !info.holders.iter().any(|holder| holder.has_left));
             for info in infos {
                 assert!(info.holders.iter().all(|holder| holder.label.is_some()), "{info:?}");
                 assert!(info.waiters.iter().flatten().all(|waiter| waiter.label.is_some()), "{info:?}");

@@ -70,7 +70,8 @@ class Candidate(Context["Candidate"]):
         That work sees `held.is_resigning`, and keeps the lock until it returns, but at most for `within`.
 
         When the call returns, a standby has also left the store's queue. During an outage, it logs a warning and
-        returns after `op_timeout`, or after `within` if that is shorter.
+        returns after `op_timeout`, or after `within` if that is shorter. All calls of `resign`, `stop` and `close`
+        share that `op_timeout`.
         """
         limit = duration("within", within)
         if self._worker:

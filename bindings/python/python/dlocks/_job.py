@@ -128,7 +128,7 @@ class SpawnedJob:
         interrupted and not as failed, and another replica takes over immediately.
 
         When the call returns, a standby has also left the store's queue. During an outage, it logs a warning and
-        returns after `op_timeout`.
+        returns after `op_timeout`, which all calls of `resign`, `stop` and `close` share.
 
         Raises:
             Closed: The client was closed first.
