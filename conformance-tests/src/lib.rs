@@ -52,6 +52,7 @@
 //! | `DLOCK_CONFORMANCE_GROUPS=lease,tokens` | skips all but these groups or cases |
 //! | `DLOCK_CONFORMANCE_SLOW=expiry` | runs the slow cases of these groups in quick mode too |
 //! | `DLOCK_CONFORMANCE_STRICT=1` | repeats no case |
+//! | `DLOCK_SIMULATION_SEED=7` | plays only this sequence in the group `sequences` |
 //! | `DLOCK_CONFORMANCE_JSON=report.json` | writes a report |
 //! | `DLOCK_CONFORMANCE_LIMIT=600` | gives each case this many seconds instead of 200, and a slow case twice as many |
 #![doc = include_str!("cases.md")]

@@ -1,7 +1,6 @@
 import asyncio
 import functools
 import os
-import random
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
 
 import pytest
@@ -47,7 +46,7 @@ async def test_cancelled_calls_leave_no_lock_and_mark_nothing_as_done(locks):
     tasks = []
     for number in range(250):
         tasks.append(asyncio.create_task(work(str(number))))
-        for _ in range(random.randrange(1, 80) if number else 0):
+        for _ in range(number % 80):
             await asyncio.sleep(0)
         tasks[-1].cancel()
         await asyncio.wait(tasks[-1:])

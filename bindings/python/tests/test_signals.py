@@ -18,7 +18,6 @@ def test_ctrl_c_ends_a_wait_and_leaves_the_queue(locks, python, wait):
 def test_handler_that_raises_anywhere_leaves_no_lock_even_if_its_traceback_is_kept(python):
     finish(
         python("""
-        import random
         lock = locks.lock("k", ttl=3600, wait_at_most=60)
         stop = threading.Event()
         def share():
@@ -31,7 +30,7 @@ def test_handler_that_raises_anywhere_leaves_no_lock_even_if_its_traceback_is_ke
         kept = []
         while len(kept) < 1500:
             try:
-                signal.setitimer(signal.ITIMER_REAL, random.uniform(1e-6, 1e-3))
+                signal.setitimer(signal.ITIMER_REAL, (1 + len(kept) % 1000) * 1e-6)
                 while True:
                     with lock:
                         pass

@@ -63,7 +63,7 @@ async fn dropped_acquire_leaves_nothing(context: CaseContext) {
             _ => None,
         };
         let polls = usize::try_from(round % 4).expect("a small number");
-        let delay = Duration::from_micros(rand::random_range(0..1500));
+        let delay = Duration::from_micros(25 * round);
         let ended = drop_after(polls, delay, one.lock(&key).acquire()).await;
         drop(ended.map(|guard| guard.must("acquire")));
         if let Some(lease) = holder {

@@ -162,7 +162,7 @@ async fn dropped_inspect_does_not_disturb_other_calls(context: CaseContext) {
         {
             let mut inspect = pin!(client.inspect(&keys[dropped]));
             if poll!(inspect.as_mut()).is_pending() {
-                let delay = Duration::from_micros(rand::random_range(0..400));
+                let delay = Duration::from_micros(7 * round);
                 let _ = tokio::time::timeout(delay, inspect).await;
             }
         }

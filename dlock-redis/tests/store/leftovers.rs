@@ -33,7 +33,7 @@ async fn a_thousand_cancelled_acquires_leave_nothing_behind() {
     let mut cut = 0;
     for round in 0..1_000_u64 {
         let holder = if round % 2 == 0 { two.lock("k").try_acquire().await.unwrap() } else { None };
-        let moment = clock.now() + Duration::from_micros(rand::random_range(0..900));
+        let moment = clock.now() + Duration::from_micros(dlock_fixtures::seeds::random_below(900));
         let acquired = clock.timeout_at(moment, one.lock("k").acquire()).await;
         cut += usize::from(acquired.is_none());
         drop(acquired);

@@ -21,7 +21,7 @@ async fn dropped_acquires_leave_a_free_lock_and_no_nodes() {
     let rounds = if dlock_fixtures::is_full() { 1_000 } else { 200 };
     for round in 0..rounds {
         let holder = if round % 2 == 0 { two.lock("k").try_acquire().await.unwrap() } else { None };
-        let moment = clock.now() + Duration::from_micros(rand::random_range(0..2_500));
+        let moment = clock.now() + Duration::from_micros(dlock_fixtures::seeds::random_below(2_500));
         let lock = if round % 3 == 0 { one.lock("k").shared() } else { one.lock("k") };
         let acquired = clock.timeout_at(moment, lock.acquire()).await;
         dropped += usize::from(acquired.is_none());
@@ -105,7 +105,7 @@ async fn attempts_during_a_release_leave_no_nodes() {
                 }
             });
         }
-        tokio::time::sleep(Duration::from_micros(rand::random_range(0..3_000))).await;
+        tokio::time::sleep(Duration::from_micros(dlock_fixtures::seeds::random_below(3_000))).await;
         guard.release().await.unwrap();
         tokio::time::timeout(LIMIT, attempts.join_all()).await.expect("attempts do not wait");
         assert_eq!(nodes(&raw).await, [""; 0], "round {round}");

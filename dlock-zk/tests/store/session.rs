@@ -379,7 +379,8 @@ async fn reconnect_loses_no_lock_and_no_watch() {
         tokio::time::timeout(LIMIT, missed.lost()).await.unwrap();
         locks.lock("new").run(async |_| {}).await.unwrap();
         for _ in 0..10 {
-            break_lock(guards.swap_remove(rand::random_range(0..guards.len()))).await;
+            let index = dlock_fixtures::seeds::random_below(guards.len() as u64);
+            break_lock(guards.swap_remove(usize::try_from(index).unwrap())).await;
         }
     }
     blocker.release().await.unwrap();

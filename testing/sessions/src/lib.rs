@@ -39,7 +39,7 @@ pub async fn dropped_acquires_leave_a_free_lock(one: &Locks, two: &Locks) {
         let lock = lock_of(one);
         let other = lock_of(two);
         let holder = if round % 2 == 0 { other.try_acquire().await.unwrap() } else { None };
-        let moment = clock.now() + Duration::from_micros(rand::random_range(0..3_000));
+        let moment = clock.now() + Duration::from_micros(dlock_fixtures::seeds::random_below(3_000));
         let acquired = clock.timeout_at(moment, lock.acquire()).await;
         dropped += usize::from(acquired.is_none());
         drop(acquired);
@@ -92,7 +92,7 @@ pub async fn waiter_gets_the_lock_after_data_loss(one: &Locks, two: &Locks, wipe
 pub async fn observer_sees_only_whole_entries(observer: &Locks, candidates: &[Locks; 2]) {
     let lead = async |locks: &Locks| loop {
         let leadership = locks.election("k").campaign("address").await.unwrap();
-        Clock::system().sleep(Duration::from_millis(rand::random_range(1..30))).await;
+        Clock::system().sleep(Duration::from_millis(1 + dlock_fixtures::seeds::random_below(29))).await;
         leadership.resign().await.unwrap();
     };
     let observe = async {

@@ -50,16 +50,26 @@ const STEPS_PER_LOCK: usize = 50;
 /// The time limit for all sequences of a case. On a slow store, the case runs fewer steps.
 const PLAY_TIME: Duration = Duration::from_secs(10);
 
+/// Selects one sequence.
+const SEED: &str = "DLOCK_SIMULATION_SEED";
+
+fn chosen_seed() -> Option<u64> {
+    let value = std::env::var(SEED).ok()?;
+    Some(value.parse().unwrap_or_else(|_| panic!("{SEED} is not a number")))
+}
+
 async fn play(context: &CaseContext, focus: Focus) {
     let clients: [Client; 3] = context.clients().await;
     let mixes_limits = context.capabilities.permits && mixes_limits(context, &clients[0]).await;
     let end = now() + PLAY_TIME;
-    for seed in (0..LOCKS).take_while(|_| now() < end) {
+    let seeds = chosen_seed().map_or(0..=LOCKS - 1, |seed| seed..=seed);
+    for seed in seeds.take_while(|_| now() < end) {
         let mut lock = Model {
             context,
             clients: &clients,
             focus,
             mixes_limits,
+            seed,
             random: StdRng::seed_from_u64(seed),
             part: format!("{seed}-"),
             holders: Vec::new(),
@@ -116,6 +126,7 @@ struct Model<'a> {
     clients: &'a [Client; 3],
     focus: Focus,
     mixes_limits: bool,
+    seed: u64,
     random: StdRng,
     part: String,
     holders: Vec<Holder>,
@@ -141,7 +152,8 @@ impl Model<'_> {
         let steps = &self.steps[self.steps.len().saturating_sub(12)..];
         let last = steps.last().map_or("", String::as_str);
         blame(last);
-        format!("{mistake}. Last step: {last}\nthe steps so far:\n  {}", steps.join("\n  "))
+        let steps = steps.join("\n  ");
+        format!("{mistake}. Last step: {last}\nthe steps so far:\n  {steps}\n{SEED}={} repeats them", self.seed)
     }
 
     fn check(&self, is_right: bool, mistake: &str) {

@@ -5,6 +5,7 @@
 //! same events.
 
 use super::*;
+use crate::simulation::seeds::{seeds, variable};
 use crate::{Deadline, ErrorKind, HolderId, Lifetime, LockKey, valid_until};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -425,22 +426,18 @@ fn fit_together(modes: &[Mode]) -> bool {
 #[test]
 fn random_events_keep_both_promises_and_forget_no_waiter() {
     let (mut holds, mut hand_overs) = (0, 0);
-    for seed in 0..SEEDS {
-        let run = std::panic::catch_unwind(|| {
-            let mut world = World::new(seed);
-            for _ in 0..EVENTS {
-                world.random_event();
-                world.check_exclusion();
-            }
-            world.finish();
-            (world.started_tokens.len(), world.hand_overs)
-        });
-        let (started, handed_over) = run.unwrap_or_else(|_| panic!("the seed {seed} fails"));
-        holds += started;
-        hand_overs += handed_over;
+    for seed in seeds(SEEDS) {
+        let mut world = World::new(seed);
+        for _ in 0..EVENTS {
+            world.random_event();
+            world.check_exclusion();
+        }
+        world.finish();
+        holds += world.started_tokens.len();
+        hand_overs += world.hand_overs;
     }
     assert!(
-        holds > 10_000 && hand_overs > 1_000,
+        variable("SEED").is_some() || holds > 10_000 && hand_overs > 1_000,
         "the simulation reached only {holds} holds and {hand_overs} hand-overs"
     );
 }

@@ -5,6 +5,7 @@ use crate::jobs::attempts::Allowance;
 use crate::jobs::outlook;
 use crate::jobs::plan::{self, Check};
 use crate::jobs::rules::{Replica, Rules, Target};
+use crate::simulation::seeds::seeds;
 use crate::types::ledger::{Ledger, Millis, Run, millis_at, time_at};
 use crate::types::orders::Orders;
 use crate::{FencingToken, JobHistory, LockKey, Period, RunState};
@@ -179,7 +180,7 @@ fn client_that_cannot_read_the_schedule_still_reports_a_missed_time() {
 /// Calls `check` after each event of many random histories, in which a replica starts whatever is due.
 fn for_random_stories(check: impl Fn(&Story, &str) -> bool) {
     let schedules = ["0 3 * * *", "0 4 * * *", "day", "0 3 * * 1-5", "0 9 * * 1", "0 3 1 * *", "0 3 3 * *"];
-    for seed in 0..40 {
+    for seed in seeds(40) {
         let mut random = SmallRng::seed_from_u64(seed);
         let mut story = Story::new(*[Allowance::OF_CRONTAB, Allowance::Starts(1)].choose(&mut random).unwrap());
         let mut times = schedules[0];
@@ -196,7 +197,7 @@ fn for_random_stories(check: impl Fn(&Story, &str) -> bool) {
             if story.state() == "due" {
                 story.run(*[RunState::Succeeded, RunState::Failed].choose(&mut random).unwrap());
             }
-            assert!(check(&story, times), "seed {seed} at {}: {story:?}", text(Some(time_at(story.now))));
+            assert!(check(&story, times), "at {}: {story:?}", text(Some(time_at(story.now))));
         }
     }
 }
