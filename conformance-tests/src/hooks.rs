@@ -181,7 +181,10 @@ impl CaseContext {
         }
         match self.harness.compact().await {
             Err(error) if error.kind() == ErrorKind::Unsupported => Optional::missing("implement Harness::compact"),
-            compacted => Optional(Ok(compacted.must("Harness::compact"))),
+            compacted => {
+                compacted.must("Harness::compact");
+                Optional(Ok(()))
+            }
         }
     }
 }

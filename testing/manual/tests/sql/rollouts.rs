@@ -142,8 +142,11 @@ impl Airline {
     }
 }
 
-async fn eventually(what: &str, is_true: impl AsyncFn() -> Result<bool, Error>) -> Result<(), Error> {
-    let poll = async {
+async fn eventually<F>(what: &str, is_true: impl Fn() -> F + Send) -> Result<(), Error>
+where
+    F: Future<Output = Result<bool, Error>> + Send,
+{
+    let poll = async move {
         while !is_true().await? {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
