@@ -7,16 +7,22 @@
 use super::cleanups::Cleanups;
 use super::machine::FIRST_ANSWER;
 use super::store::Store;
+use crate::flow::limiter::Limiter;
 use crate::{BoxFuture, Clock, Effect, Error, ErrorKind, Lifetime, LockKey, Moment, Result, locked};
 use futures_util::FutureExt;
+use std::ops::Range;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+/// Timers can't measure a shorter wait.
+const SHORTEST_EXTENSION: Duration = Duration::from_millis(1);
+
 /// The time that the calls of one client share. This value does not keep the client alive.
 pub(crate) struct Shutdown {
     cleanups: Cleanups,
+    limiter: Arc<Limiter>,
     clock: Clock,
     op_timeout: Duration,
     /// Whether the client has counted a failure since the store's last answer.
@@ -26,23 +32,26 @@ pub(crate) struct Shutdown {
 
 #[derive(Default)]
 struct ShutdownState {
-    /// The first wait since the store has begun to fail. A request that never reaches the store needs no withdrawal, so
-    /// the wait for its end leaves no pending cleanup.
-    first_wait_in_outage: Option<Moment>,
+    /// When the first and the last wait have begun since the store has begun to fail. A request that never reaches the
+    /// store needs no withdrawal, so the wait for its end leaves no pending cleanup.
+    waits_in_outage: Option<Range<Moment>>,
     extension: Option<Extension>,
 }
 
-/// The time for one response, which all calls share after their `op_timeout`, because only some keys may be stuck.
+/// The time that a call gets after the shared `op_timeout`, because only some keys may be stuck. It suffices for one
+/// response, and halves with each call that waits in vain, so that the sum stays small.
 #[derive(Clone, Copy)]
 struct Extension {
+    length: Duration,
     ends: Moment,
     /// [`Cleanups::progress`] at its beginning.
     progress: u64,
 }
 
 impl Shutdown {
-    pub(super) fn new(cleanups: Cleanups, clock: Clock, op_timeout: Duration) -> Arc<Self> {
-        Arc::new(Self { cleanups, clock, op_timeout, is_failing: AtomicBool::new(false), state: Mutex::default() })
+    pub(super) fn new(cleanups: Cleanups, limiter: Arc<Limiter>, clock: Clock, op_timeout: Duration) -> Arc<Self> {
+        let (is_failing, state) = Default::default();
+        Arc::new(Self { cleanups, limiter, clock, op_timeout, is_failing, state })
     }
 
     pub(super) fn store_has_failed(&self) {
@@ -53,7 +62,7 @@ impl Shutdown {
         if self.is_failing.load(Ordering::Relaxed) {
             let mut state = locked(&self.state);
             self.is_failing.store(false, Ordering::Relaxed);
-            state.first_wait_in_outage = None;
+            state.waits_in_outage = None;
         }
     }
 
@@ -82,8 +91,11 @@ impl Shutdown {
     fn begin_wait(&self, key: Option<&LockKey>, now: Moment) {
         self.cleanups.mark_awaited(key, now);
         let mut state = locked(&self.state);
+        // A client may never see the answer that ends an outage, because its sessions send their own keep-alives. The
+        // last wait took `op_timeout` at most, so after as long again, this call is not part of the same shutdown.
+        state.waits_in_outage.take_if(|waits| now.since(waits.end) / 2 >= self.op_timeout);
         if self.is_failing.load(Ordering::Relaxed) {
-            state.first_wait_in_outage.get_or_insert(now);
+            state.waits_in_outage.get_or_insert(now..now).end = now;
         }
     }
 
@@ -92,7 +104,8 @@ impl Shutdown {
         let awaited_since = self.cleanups.awaited_since();
         let progress = self.cleanups.progress();
         let mut state = locked(&self.state);
-        let first_wait = awaited_since.into_iter().chain(state.first_wait_in_outage).min().unwrap_or(began);
+        let first_in_outage = state.waits_in_outage.as_ref().map(|waits| waits.start);
+        let first_wait = awaited_since.into_iter().chain(first_in_outage).min().unwrap_or(began);
         if first_wait >= began {
             return Moment::MAX;
         }
@@ -105,7 +118,17 @@ impl Shutdown {
         state
             .extension
             .take_if(|last| now >= last.ends + self.op_timeout || (last.progress != progress && !is_failing));
-        state.extension.get_or_insert(Extension { ends: now + FIRST_ANSWER, progress }).ends
+        let length = match state.extension {
+            None => self.one_response(),
+            Some(last) if began < last.ends || last.length / 2 < SHORTEST_EXTENSION => return last.ends,
+            Some(last) => last.length / 2,
+        };
+        state.extension.insert(Extension { length, ends: now + length, progress }).ends
+    }
+
+    /// The time that a release may take on a store that works: up to three round trips.
+    fn one_response(&self) -> Duration {
+        (self.limiter.latest_answer().min(self.op_timeout / 8) * 3).max(FIRST_ANSWER)
     }
 }
 
@@ -138,7 +161,8 @@ impl Store {
         }
         self.end_later_tries().await;
         // The end of a session frees all its entries, so it is worth a short wait even in an outage.
-        let limit = if is_down { self.clock.now() + FIRST_ANSWER.max(op_timeout / 5) } else { Moment::MAX };
+        let short_wait = self.shutdown.one_response().max(op_timeout / 5);
+        let limit = if is_down { self.clock.now() + short_wait } else { Moment::MAX };
         let backend = self.backend.clone();
         let mut close = async move { backend.close().await }.boxed();
         if let Some(closed) = self.clock.timeout_at(limit, &mut close).await {

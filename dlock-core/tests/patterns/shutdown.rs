@@ -3,7 +3,7 @@
 use crate::support::{Hooked, SECOND, Step, builder, client};
 use crate::{pass, settle, with_time};
 use dlock_core::memory::Memory;
-use dlock_core::{Candidate, Clock, Error, ErrorKind, Locks, Result, SpawnedJob, blocking};
+use dlock_core::{Candidate, Clock, Effect, Error, ErrorKind, Locks, Result, SpawnedJob, blocking};
 use futures_util::FutureExt;
 use futures_util::future::{join_all, join3};
 use std::future::pending;
@@ -205,7 +205,7 @@ async fn standbys_that_have_never_reached_the_store_share_one_op_timeout() {
     let clock = world.clock.clone();
     let mut backend = Hooked::new(move |_, _| {
         let clock = clock.clone();
-        let failure = Error::new(ErrorKind::Unavailable, "no connection").with_effect(dlock_core::Effect::NotApplied);
+        let failure = Error::new(ErrorKind::Unavailable, "no connection").with_effect(Effect::NotApplied);
         async move { clock.sleep(OP_TIMEOUT).map(|()| Err(failure)).await }.boxed()
     });
     backend.memory = world.memory.another_client();
@@ -259,6 +259,52 @@ async fn stuck_key_neither_delays_the_other_keys_nor_leaves_them_behind() {
     }
     assert!(world.time(locks.close().map(Result::unwrap)).await < SECOND);
     assert!(!world.other.inspect("held").await.unwrap().is_held());
+}
+
+#[tokio::test(start_paused = true)]
+async fn several_stuck_keys_in_a_row_leave_no_other_key_behind() {
+    let world = World::new();
+    let _leaders = world.other.all(keys()).acquire().await.unwrap();
+    let standbys = candidates(&world.distant_client(|key| ["k0", "k1", "k2", "k5", "k6"].contains(&key), SECOND / 100));
+    settle().await;
+    let mut left = Vec::new();
+    for (standby, key) in standbys.iter().zip(keys()) {
+        with_time(&world.clock, standby.resign()).await.unwrap();
+        left.extend((world.waiters(&key).await > 0).then_some(key));
+    }
+    assert_eq!(left, ["k0", "k1", "k2", "k5", "k6"]);
+}
+
+/// The client sees no answer after the outage, as when only its session's keep-alives succeed.
+#[tokio::test(start_paused = true)]
+async fn earlier_outage_does_not_shorten_a_later_wait() {
+    let world = World::new();
+    let clock = world.clock.clone();
+    let mut backend = Hooked::new(move |step, request| {
+        let (clock, cancel) = (clock.clone(), request.cancel().clone());
+        let is_down = request.key().as_str().starts_with("down/");
+        let failure = Error::new(ErrorKind::Unavailable, "no connection");
+        async move {
+            match step {
+                _ if is_down => clock.sleep(OP_TIMEOUT).map(|()| Err(failure.with_effect(Effect::NotApplied))).await,
+                Step::Withdraw => clock.sleep(SECOND).map(Ok).await,
+                _ => cancel.fired().map(|()| Err(failure.with_effect(Effect::Unknown))).await,
+            }
+        }
+        .boxed()
+    });
+    backend.memory = world.memory.another_client();
+    let locks = Locks::new(backend).unwrap();
+    let resign_after = async |key, seconds| {
+        let standby = locks.election(key).spawn("here", |_| pending());
+        pass(&world.clock, seconds).await;
+        world.time(standby.resign().map(Result::unwrap)).await
+    };
+    resign_after("down/1", 40).await;
+    resign_after("down/2", 1).await;
+    pass(&world.clock, 60).await;
+    let took = resign_after("a", 1).await;
+    assert!(took >= SECOND, "the withdrawal was not awaited: {took:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -8,6 +8,7 @@
 //! | `programs` | single programs, each of which a rule of the limiter could harm |
 //! | `distance` | calls of several round trips on a distant store |
 //! | `busy_keys` | one record that many clients change, and the errors of those that lose |
+//! | `shutdown` | a shutdown on a store that is slow or distant |
 //! | `fixed_window` | the parameter `in_flight` |
 
 mod busy_keys;
@@ -17,6 +18,7 @@ mod fixed_window;
 mod programs;
 mod property;
 mod remote;
+mod shutdown;
 
 use super::chance::with_seed;
 use super::events;
