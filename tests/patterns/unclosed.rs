@@ -3,13 +3,13 @@
 use dlock_fixtures::{PATIENT, Relay, Store, is_full, wait_until, with_parameters};
 use std::process::{Command, Stdio};
 use std::time::Duration;
-use tokio::runtime::Builder;
+use tokio::runtime::{Builder, Runtime};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
 const URL: &str = "DLOCK_UNCLOSED_URL";
 const KEY: &str = "DLOCK_UNCLOSED_KEY";
-/// Some of the words `standby`, `close`, `fork` and `current_thread`.
+/// Some of the words `standby`, `close`, `fork` and `current_thread`; or `thread_local`.
 const SHAPE: &str = "DLOCK_UNCLOSED_SHAPE";
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -41,6 +41,14 @@ fn forked_child_is_silent() {
     let locks = dlocks::blocking::connect(&url).unwrap();
     let Exit { has_left_an_entry, warnings } = exit(&locks, &url, "a", "fork");
     assert_eq!((has_left_an_entry, warnings), (false, vec![]));
+}
+
+#[test]
+fn runtime_that_ends_with_its_thread_makes_no_subscriber_panic() {
+    let (_server, url) = Store::named("redis-volatile").unwrap().start();
+    let url = with_parameters(&url, PATIENT);
+    let locks = dlocks::blocking::connect(&url).unwrap();
+    assert_eq!(exit(&locks, &url, "a", "thread_local").warnings, [""; 0]);
 }
 
 fn exits_warn_of_what_they_leave(store: &str) {
@@ -107,10 +115,10 @@ fn main_returns() {
     };
     tracing::subscriber::set_global_default(tracing_subscriber::registry().with(PrintWarnings)).unwrap();
     let wait = || drop(std::io::read_to_string(std::io::stdin()).unwrap());
-    if shape == "fork" {
-        fork_during_a_release(&url, &key, wait)
-    } else {
-        run_main(&url, &key, &shape, wait)
+    match shape.as_str() {
+        "fork" => fork_during_a_release(&url, &key, wait),
+        "thread_local" => std::thread::spawn(move || end_with_the_thread(&url, &key, wait)).join().unwrap(),
+        _ => run_main(&url, &key, &shape, wait),
     }
     std::process::exit(0);
 }
@@ -150,10 +158,27 @@ fn fork_during_a_release(url: &str, key: &str, wait: fn()) {
     }
 }
 
+fn end_with_the_thread(url: &str, key: &str, wait: fn()) {
+    thread_local! {
+        static RUNTIME: Runtime = Builder::new_current_thread().enable_all().build().unwrap();
+    }
+    RUNTIME.with(|runtime| {
+        let locks = runtime.block_on(dlocks::connect(url)).unwrap();
+        let _guard = runtime.block_on(locks.lock(key).acquire()).unwrap();
+        tracing::info!("working");
+        wait();
+    });
+}
+
 struct PrintWarnings;
 
 impl<S: Subscriber> Layer<S> for PrintWarnings {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        // The usual subscriber has such a buffer, and panics if it is gone.
+        thread_local! {
+            static BUFFER: String = const { String::new() };
+        }
+        BUFFER.with(|_| ());
         if *event.metadata().level() <= Level::WARN && event.metadata().target().starts_with("dlock") {
             let mut fields = Vec::new();
             event.record(&mut |_: &_, value: &dyn std::fmt::Debug| fields.push(format!("{value:?}")));

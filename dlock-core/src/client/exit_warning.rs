@@ -8,6 +8,16 @@ use crate::types::fork::Process;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::runtime::Handle;
 
+thread_local! {
+    /// A runtime in a thread-local variable ends with its thread. Subscribers of `tracing` panic then, because their own
+    /// such variables are gone. This value is used later than the runtime, so it is gone too.
+    static THREAD_IS_ALIVE: Vec<()> = const { Vec::new() };
+}
+
+fn is_thread_alive() -> bool {
+    THREAD_IS_ALIVE.try_with(|_| ()).is_ok()
+}
+
 /// A client logs this warning once at most.
 pub(super) struct ExitWarning {
     /// The runtime of the client.
@@ -23,6 +33,7 @@ pub(super) struct ExitWarning {
 
 impl ExitWarning {
     pub(super) fn new(runtime: Handle) -> Self {
+        let _first_use = is_thread_alive();
         Self {
             runtime,
             process: Process::current(),
@@ -57,7 +68,7 @@ impl ExitWarning {
     }
 
     pub(super) fn warn_if_ended(&self, runtime: &Handle, key: &LockKey) {
-        if self.is_due() && has_ended(runtime) && !self.is_over.swap(true, Ordering::Relaxed) {
+        if self.is_due() && is_thread_alive() && has_ended(runtime) && !self.is_over.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 %key,
                 "the tokio runtime has ended before a release or withdrawal had finished, so others may wait until the \
