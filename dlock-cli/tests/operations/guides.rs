@@ -5,7 +5,7 @@ use crate::common::TestStore;
 use crate::shell::{blocks, expect, pages, program, script_with};
 
 /// The scripts with these words need more than a store, so other tests run them.
-const TESTED_ELSEWHERE: [&str; 2] = ["old.internal", "dlock exporter"];
+const TESTED_ELSEWHERE: [&str; 3] = ["old.internal", "db.internal", "dlock exporter"];
 
 #[test]
 fn each_script_succeeds_and_starts_its_programs() {
@@ -28,6 +28,20 @@ fn each_script_succeeds_and_starts_its_programs() {
         count += 1;
     }
     assert!(count >= 10, "only {count} scripts were found");
+}
+
+#[test]
+#[cfg(feature = "sql")]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
+fn recipe_for_migrations_runs_once_and_leaves_the_schema_empty() {
+    let (server, user) = (dlock_fixtures::PostgresServer::start(), TestStore::local());
+    let script = script_with("db.internal").replace("postgres://db.internal/shop", &server.url());
+    let (psql, commands) = script.split_once('\n').unwrap();
+    server.sql(psql.split('\'').nth(1).unwrap());
+    program(&user, "migrate", "echo migrated >>$J");
+    expect(&user, &format!("set -e\n{commands}{commands}"), 0, "already done");
+    assert_eq!(user.journal(), "migrated\n");
+    assert_eq!(server.sql("SELECT count(*) FROM pg_tables WHERE schemaname = 'public'"), "0");
 }
 
 #[test]
