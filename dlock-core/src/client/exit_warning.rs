@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::runtime::Handle;
 
 thread_local! {
-    /// A runtime in a thread-local variable ends with its thread. Subscribers of `tracing` panic then, because their own
-    /// such variables are gone. This value is used later than the runtime, so it is gone too.
+    /// A runtime in a thread-local variable ends with its thread. Subscribers of `tracing` panic then, because their
+    /// own variables are gone. This value is first used later than the runtime, so it is gone too.
     static THREAD_IS_ALIVE: Vec<()> = const { Vec::new() };
 }
 
