@@ -420,13 +420,31 @@ async fn close_takes_no_longer_in_an_outage_if_the_client_holds_many_locks() {
     for count in [1, 100, 600] {
         run(|locks, server| async move {
             let _guards = acquire_many(&locks, count).await;
-            server.is_silent.store(true, Ordering::SeqCst);
-            let began = locks.clock().now();
-            assert_eq!(locks.close().await.unwrap_err().kind(), ErrorKind::Unavailable);
+            // The backlog of the burst is over.
+            locks.inspect("other").await.unwrap();
+            let took = close_in_outage(&locks, &server).await;
             // The client waits for the releases, and then gives their repetitions the time for one response.
-            let took = locks.clock().now().since(began);
             assert!(took > OP_TIMEOUT && took < OP_TIMEOUT + OP_TIMEOUT / 10, "{count} locks: {took:?}");
         })
         .await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn close_waits_a_little_longer_if_the_store_was_slow_before_its_outage() {
+    run(|locks, server| async move {
+        let _guards = acquire_many(&locks, 600).await;
+        let (took, limit) = (close_in_outage(&locks, &server).await, OP_TIMEOUT + OP_TIMEOUT * 3 / 8);
+        // The clock advances in steps.
+        assert!((limit..limit + EACH).contains(&took), "{took:?}");
+    })
+    .await;
+}
+
+/// Returns how long `close` takes to fail.
+async fn close_in_outage(locks: &Locks, server: &Server) -> Duration {
+    server.is_silent.store(true, Ordering::SeqCst);
+    let began = locks.clock().now();
+    assert_eq!(locks.close().await.unwrap_err().kind(), ErrorKind::Unavailable);
+    locks.clock().now().since(began)
 }
