@@ -1,7 +1,7 @@
 //! [`Leases`]: the locks under which a command runs, seen as one.
 
 use super::Settings;
-use dlocks::{Clock, Held, LostCause, Moment};
+use dlocks::{Clock, Held, LockKey, Locks, LostCause, Moment};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
@@ -59,4 +59,12 @@ impl Leases {
     pub(super) fn lost_cause(&self) -> Option<LostCause> {
         self.held.iter().find_map(Held::lost_cause)
     }
+}
+
+/// Describes the cause of a loss. A command is stopped before its lease expires, so the library may not have warned.
+pub(crate) fn why_lost(locks: &Locks, key: &LockKey, cause: LostCause) -> String {
+    if cause == LostCause::Expired && locks.backend()._is_crowded(key) {
+        return format!("{cause}, because other clients kept changing the lock");
+    }
+    cause.to_string()
 }

@@ -36,7 +36,7 @@ mod witness;
 mod wrapper;
 
 pub(crate) use escaped::Escaped;
-pub(crate) use leases::Leases;
+pub(crate) use leases::{Leases, why_lost};
 pub(crate) use leash::{Leash, Step, Termination};
 pub(crate) use membership::{Purpose, is_in_job_of};
 pub(crate) use parent::{Output, SupervisedCommand};

@@ -2,7 +2,7 @@
 
 use crate::common::{SOON, TestStore, stderr, wait_for_exit};
 use dlock_fixtures::Relay;
-use dlocks::Lock;
+use dlocks::{ErrorKind, Lock};
 use std::time::Duration;
 use tokio::runtime::Runtime;
 
@@ -18,7 +18,11 @@ fn near_load(store: &TestStore, mode: fn(Lock) -> Lock) -> Runtime {
         let lock = mode(runtime.block_on(dlocks::connect(&store.url)).unwrap().lock(KEY));
         runtime.spawn(async move {
             loop {
-                let _may_lose_too = lock.run(async |_| tokio::time::sleep(Duration::from_millis(10)).await).await;
+                let ran = lock.run(async |_| tokio::time::sleep(Duration::from_millis(10)).await).await;
+                // A near client may lose too. But once the runtime ends, each call fails without yielding.
+                if ran.is_err_and(|error| error.kind() == ErrorKind::Closed) {
+                    break;
+                }
             }
         });
     }
@@ -70,6 +74,6 @@ fn distant_command_that_loses_its_permit_names_the_cause() {
     let (code, messages) = wait_for_exit(command, 2 * SOON);
     assert_eq!(code, Some(76), "{messages}");
     assert_names_the_cause(&messages);
-    let loss = messages.lines().find(|line| line.contains("the lock was lost"));
+    let loss = messages.lines().find(|line| line.contains("was lost"));
     assert!(loss.is_some_and(|loss| loss.contains(CAUSE)), "{messages}");
 }

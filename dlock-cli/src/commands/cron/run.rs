@@ -5,7 +5,7 @@ use crate::cli::StoreArgs;
 use crate::crontab::CronJob;
 use crate::environment::{self, Holding};
 use crate::exit::{Failure, LOST, SIGNAL};
-use crate::supervisor::{Escaped, Leases, Leash, Output, Settings, Step, SupervisedCommand, Termination};
+use crate::supervisor::{Escaped, Leases, Leash, Output, Settings, Step, SupervisedCommand, Termination, why_lost};
 use crate::{messages, text};
 use dlocks::__private::record_result;
 use dlocks::internal::{End, next_time};
@@ -149,12 +149,16 @@ impl Run {
         };
         self.warn_in_background(std::mem::take(&mut leash.command.escaped));
         match termination {
-            Termination::Lost(cause) => Err(lost(cause.unwrap_or(LostCause::Expired))),
+            Termination::Lost(cause) => Err(self.lost(cause.unwrap_or(LostCause::Expired))),
             Termination::TimedOut => Ok(Outcome::TimedOut),
             _ if was_signalled || leash.command.was_signalled_directly() => Err(shut_down()),
             Termination::NotExecuted(status) if status > SIGNAL => Err(shut_down()),
             Termination::Finished(status) | Termination::NotExecuted(status) => Ok(Outcome::Status(status)),
         }
+    }
+
+    fn lost(&self, cause: LostCause) -> Failure {
+        Failure::new(LOST, format!("the lock was lost: {}", why_lost(&self.locks, self.held.key(), cause)))
     }
 
     fn report_lingering(&self, names: &str) {
@@ -192,7 +196,7 @@ impl Run {
             leases.held.push(self.held.clone());
             lock_keeper = self.locks.backend().liveness_fd();
         }
-        let deadline = leases.first_deadline(settings).await.map_err(lost)?;
+        let deadline = leases.first_deadline(settings).await.map_err(|cause| self.lost(cause))?;
         if self.signals.borrow().is_some() {
             return Err(shut_down());
         }
@@ -260,10 +264,6 @@ async fn warn_of_blocked_times(job: Arc<CronJob>, scheduled_at: SystemTime) {
 
 pub(super) fn time_until(time: SystemTime) -> Duration {
     time.duration_since(SystemTime::now()).unwrap_or_default()
-}
-
-fn lost(cause: LostCause) -> Failure {
-    Failure::new(LOST, format!("the lock was lost: {cause}"))
 }
 
 fn shut_down() -> Failure {

@@ -5,9 +5,10 @@ use crate::cli::StoreArgs;
 use crate::environment::Holding;
 use crate::exit::{self, Failure, LOST};
 use crate::signals::Signals;
-use crate::supervisor::{Escaped, Leases, Leash, Settings, Step, SupervisedCommand, Termination};
+use crate::supervisor::{Escaped, Leases, Leash, Settings, Step, SupervisedCommand, Termination, why_lost};
 use crate::{environment, messages, text};
 use dlocks::{JobGuard, LockGuard, Locks, LostCause, Moment};
+use std::fmt::Display;
 use std::time::Duration;
 
 /// How long `dlock` holds back a signal, to see whether the sender also signals the whole process group.
@@ -43,7 +44,19 @@ impl Taken {
 
     /// The key of the lock that is lost first.
     pub(super) fn first_to_end(&self) -> &str {
-        self.guards.iter().min_by_key(|guard| guard.valid_until()).map_or(&self.named[0].0, |guard| guard.name())
+        self.first_guard_to_end().map_or(&self.named[0].0, |guard| guard.name())
+    }
+
+    fn first_guard_to_end(&self) -> Option<&LockGuard> {
+        self.guards.iter().min_by_key(|guard| guard.valid_until())
+    }
+
+    /// Reports the loss of the lock that ends first.
+    fn lost(&self, cause: LostCause) -> Failure {
+        match self.first_guard_to_end() {
+            Some(guard) => lost(guard.name(), why_lost(&self.locks, guard.key(), cause)),
+            None => lost(self.first_to_end(), cause),
+        }
     }
 }
 
@@ -78,9 +91,7 @@ impl Hold<'_> {
         let leases = taken.leases();
         let deadline = tokio::select! {
             biased;
-            deadline = leases.first_deadline(taken.settings) => {
-                deadline.map_err(|cause| lost(taken.first_to_end(), cause))?
-            }
+            deadline = leases.first_deadline(taken.settings) => deadline.map_err(|cause| taken.lost(cause))?,
             number = signals.terminated() => {
                 let status = exit::of_signal(number);
                 return Ok(Outcome { status, has_started: false, was_told_to_end: true, has_ended_leftovers: false });
@@ -170,7 +181,7 @@ impl Hold<'_> {
                     ),
                 );
             }
-            return lost(self.taken.first_to_end(), cause.unwrap_or(LostCause::Expired));
+            return self.taken.lost(cause.unwrap_or(LostCause::Expired));
         };
         let option = if self.plan.max_hold == Some(limit) { "--max-hold" } else { "--max-hold-from-history" };
         let message = format!(
@@ -183,6 +194,6 @@ impl Hold<'_> {
     }
 }
 
-pub(super) fn lost(key: &str, cause: LostCause) -> Failure {
+pub(super) fn lost(key: &str, cause: impl Display) -> Failure {
     Failure::new(LOST, format!("the lock {key:?} was lost: {cause}"))
 }
