@@ -59,8 +59,8 @@ pub struct StoreMove {
 pub enum Switch {
     /// The stores keep the switch.
     Stored,
-    /// Neither store can keep a lock for years, so clients of releases that read no notes see the switch only through
-    /// this guard. Keep it until none of them has the `move:` URL. If the guard is lost, call `switch` again.
+    /// Neither store has notes, or can keep a lock for years, so clients see the switch only through this guard. Keep
+    /// it until no client has the `move:` URL. If the guard is lost, call `switch` again.
     Held(LockGuard),
 }
 
@@ -214,7 +214,7 @@ impl StoreMove {
         for side in &sides {
             self.store_switch(side).await.map_err(|error| side.blame(error).during("make the switch", None))?;
         }
-        if !sides.is_empty() {
+        if !sides.is_empty() || [&pair.new, &pair.old].iter().any(|side| side.backend.notes().is_some()) {
             return Ok(Switch::Stored);
         }
         // Several processes can hold a shared lock, so one can relieve another.
