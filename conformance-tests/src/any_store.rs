@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use dlock_core::backend::record::{
-    Change, ClockReading, HandOver, Purge, Record, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
+    Change, ClockReading, Purge, Record, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
 };
 use dlock_core::backend::{Capabilities, NoteStore};
 use dlock_core::{Clock, Diagnosis, HolderId, LockKey, Moment, Result};
@@ -200,10 +200,6 @@ impl<S: RecordStore> RecordStore for Erased<S> {
         self.0.expect_turn(key, waiter, record)
     }
 
-    fn take_prefetched(&self, _key: &LockKey) -> Option<Snapshot<AnyVersion>> {
-        None
-    }
-
     fn gates(&self) -> Option<&dyn dlock_core::backend::record::gate::Gates<AnyVersion>> {
         None
     }
@@ -214,16 +210,6 @@ impl<S: RecordStore> RecordStore for Erased<S> {
 
     async fn swap(&self, change: &Change<AnyVersion>) -> Result<SwapOutcome<AnyVersion>> {
         self.0.swap(&typed(change)).await.map(erase_outcome)
-    }
-
-    #[expect(deprecated)]
-    fn can_hand_over(&self) -> bool {
-        self.0.can_hand_over()
-    }
-
-    #[expect(deprecated)]
-    async fn hand_over(&self, change: &Change<AnyVersion>, front: &HandOver) -> Result<Option<Snapshot<AnyVersion>>> {
-        Ok(self.0.hand_over(&typed(change), front).await?.map(erase))
     }
 
     fn max_batch_size(&self) -> usize {

@@ -4,7 +4,7 @@ use crate::Proxy;
 use crate::any_store::{AnyRecordStore, AnyVersion};
 use async_trait::async_trait;
 use dlock_core::backend::record::{
-    Change, ClockReading, HandOver, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
+    Change, ClockReading, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
 };
 use dlock_core::backend::{Capabilities, Note, NoteStore};
 use dlock_core::{Clock, Diagnosis, Error, ErrorKind, HolderId, LockKey, Moment, Result};
@@ -150,18 +150,6 @@ impl RecordStore for BehindProxy {
 
     fn max_bulk_size(&self) -> usize {
         self.store.max_bulk_size()
-    }
-
-    fn can_hand_over(&self) -> bool {
-        false
-    }
-
-    async fn hand_over(&self, _: &Change<AnyVersion>, _: &HandOver) -> Result<Option<Snapshot<AnyVersion>>> {
-        Ok(None)
-    }
-
-    fn take_prefetched(&self, _key: &LockKey) -> Option<Snapshot<AnyVersion>> {
-        None
     }
 
     fn gates(&self) -> Option<&dyn dlock_core::backend::record::gate::Gates<AnyVersion>> {

@@ -92,7 +92,3 @@ pub use proxy::Proxy;
 pub use refusals::assert_never_contended;
 pub use report::{CaseResult, Outcome, Report, check, check_until, run_case};
 pub use runner::run;
-
-#[doc(hidden)]
-#[deprecated(note = "use `CaseResult`")]
-pub type Tested = CaseResult;

@@ -41,12 +41,6 @@ impl Outcome {
             _ => Vec::new(),
         }
     }
-
-    #[doc(hidden)]
-    #[deprecated(note = "always `false`: no case is skipped because of load")]
-    pub fn was_too_busy(&self) -> bool {
-        false
-    }
 }
 
 /// A case and its result.

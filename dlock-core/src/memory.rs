@@ -1,9 +1,5 @@
 //! [`Memory`]: locks within one process.
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::compat::Store;
-
 use crate::backend::{Note, NoteStore};
 use crate::record::{Change, ClockReading, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier};
 use crate::types::mutex::locked;

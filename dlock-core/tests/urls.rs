@@ -323,7 +323,7 @@ fn port_without_a_host_belongs_to_the_parameter_host() {
 #[tokio::test]
 async fn unknown_parameter_is_answered_with_those_that_have_an_effect() {
     let refused = refusal(&stores(), "redis://h?colour=red").await;
-    assert!(refused.contains("primary, token_offset") && !refused.contains("local_queue"), "{refused}");
+    assert!(refused.contains("primary, token_offset"), "{refused}");
 }
 
 #[tokio::test]

@@ -116,8 +116,6 @@ impl DynamoStore {
     }
 }
 
-impl dlock_core::backend::record::HasNew for DynamoStore {}
-
 #[async_trait]
 impl RecordStore for DynamoStore {
     type Version = u64;

@@ -24,7 +24,3 @@ pub use config::KUBE_CAPABILITIES;
 pub use connect::driver;
 pub use lease::LeaseObject;
 pub use store::{KubeBackend, KubeStore};
-
-#[doc(hidden)]
-#[deprecated(note = "use `LeaseObject`; this type is not a `dlock_core::backend::Lease`")]
-pub type Lease = LeaseObject;

@@ -137,13 +137,6 @@ impl LocalStore {
 }
 
 #[async_trait]
-impl dlock_core::backend::record::HasOpen for LocalStore {
-    async fn open_file(path: &Path) -> Result<Self> {
-        Self::open(path).await
-    }
-}
-
-#[async_trait]
 impl Connect for LocalStore {
     const CAPABILITIES: Capabilities = Self::CAPABILITIES;
 

@@ -133,8 +133,6 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     }
 }
 
-impl<DB: SqlDatabase> dlock_core::backend::record::HasNew for SqlStore<DB> {}
-
 #[async_trait]
 impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
     type Version = i64;

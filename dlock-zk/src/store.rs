@@ -83,12 +83,6 @@ const RECENTLY: Duration = Duration::from_secs(1);
 /// The maximum number of holders listed in an error message.
 const SHOWN: usize = 32;
 
-impl dlock_core::backend::session::HasSessionIds for ZkStore {
-    fn session_id(session: &ZkSession) -> i64 {
-        session.id
-    }
-}
-
 impl ZkStore {
     async fn any_client(&self, session: Option<&ZkSession>) -> Result<Arc<Client>> {
         if let Some(session) = session {

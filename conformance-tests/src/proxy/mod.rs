@@ -13,10 +13,6 @@ pub use framing::Framing;
 pub use link::Direction;
 pub use rule::{Action, Requests, Rule};
 
-/// The older name of [`Direction`]. It is a re-export, so that programs can import the variants.
-#[doc(hidden)]
-pub use link::Direction as Way;
-
 use crate::unchecked::stop;
 use forwarder::Forwarder;
 use link::Link;

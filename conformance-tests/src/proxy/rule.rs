@@ -165,22 +165,4 @@ impl Rule {
     pub async fn answered(&self) {
         let _ = self.0.answered.subscribe().wait_for(|answered| *answered).await;
     }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `is_triggered`")]
-    pub fn is_struck(&self) -> bool {
-        self.is_triggered()
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `triggered`")]
-    pub async fn struck(&self) {
-        self.triggered().await;
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `resume`")]
-    pub fn let_go(&self) {
-        self.resume();
-    }
 }

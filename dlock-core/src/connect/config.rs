@@ -43,9 +43,6 @@ pub struct Config {
     /// Whether the client connects only when it is first used, so that a service can start while the store is down.
     /// Until it is connected, each call tries to connect, and returns the error if that fails.
     pub lazy: Option<bool>,
-    /// Has no effect.
-    #[doc(hidden)]
-    pub local_queue: Option<bool>,
     /// Whether the caller has already warned about a slip in `prefix`.
     #[doc(hidden)]
     pub is_prefix_checked: bool,
@@ -69,7 +66,6 @@ impl Config {
             label: None,
             own_thread: None,
             lazy: None,
-            local_queue: None,
             is_prefix_checked: false,
         }
     }

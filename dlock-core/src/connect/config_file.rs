@@ -30,8 +30,6 @@ struct Table {
     own_thread: Option<bool>,
     #[serde(default)]
     lazy: Option<bool>,
-    #[serde(default)]
-    local_queue: Option<bool>,
     // The last field, because a format without names reads the fields in this order.
     #[serde(default, deserialize_with = "count")]
     in_flight: Option<usize>,

@@ -329,8 +329,7 @@ impl Driver {
     /// Fails if a parameter of `given` is still unknown after its translation.
     pub(super) fn check_parameters(&self, given: &StoreUrl, translated: &StoreUrl) -> Result<()> {
         let Some(unknown) = translated.param_names().find(|name| !self.knows(name)) else { return Ok(()) };
-        // `local_queue` is accepted, but has no effect.
-        let own = self.parameters.iter().copied().filter(|name| *name != "local_queue").chain([TOKEN_OFFSET]);
+        let own = self.parameters.iter().copied().chain([TOKEN_OFFSET]);
         let others = self.aliases.iter().filter(|(_, name)| self.knows(name));
         let all = own.clone().chain(others.map(|(alias, _)| *alias)).chain(self.ignored.iter().copied());
         let mistyped = hints::mistyped(unknown, all);

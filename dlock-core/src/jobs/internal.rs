@@ -1,9 +1,8 @@
-//! What the command and the Python package need. These names are released, so they stay. New ones go into `__private`.
+//! What the command and the Python package need.
 
 pub use crate::flow::retry::{Retry, Stake, Verdict};
 pub use crate::patterns::background::End;
 
-use super::crontab::{self, LineOptions};
 use super::job::Caller;
 use crate::patterns::background::Work;
 use crate::types::ledger::{millis_at, time_at};
@@ -14,12 +13,6 @@ use std::time::{Duration, SystemTime};
 /// The first time after `after` at which a job with this [`schedule`](Job::schedule) is due.
 pub fn next_time(period: &Period, after: SystemTime) -> Result<SystemTime> {
     period.clone().for_schedule().span_at(millis_at(after)).map(|present| time_at(present.end))
-}
-
-/// The beginning of the period for which a call at this time counts.
-#[deprecated(note = "use `Held::scheduled_at`")]
-pub fn period_start(period: &Period, due: SystemTime) -> Option<SystemTime> {
-    period.for_call_at(millis_at(due)).ok().map(|period| time_at(period.start))
 }
 
 /// All times of these schedules.
@@ -45,18 +38,6 @@ pub fn as_command(mut job: Job, outer: Vec<HolderId>, shortest_max_hold: Duratio
         *shortest = shortest_max_hold;
     }
     job
-}
-
-/// Without `attempts`, a failure of the spawned job is final for its time. A failure after `stop` stays a failure.
-#[deprecated(note = "use `dlock cron`, or limit a job's retries with `Job::attempts`")]
-pub fn as_crontab_line(job: Job) -> Job {
-    crontab::crontab_line(job, LineOptions::default())
-}
-
-/// The job has left this replica. No alert waits for it, until a replica that still has it runs or spawns it.
-#[deprecated(note = "`dlock cron` retires its own jobs; to remove another job, use `Job::forget`")]
-pub async fn retire(job: &Job) -> Result<()> {
-    crontab::retire(job).await.map(drop)
 }
 
 /// Takes the lock out of a run, so that the caller releases it after the run's end. Also returns the limit that the

@@ -92,10 +92,6 @@ pub(crate) mod writer;
 use edit::Edit;
 
 pub use crate::backend::notifier::WaiterNotifier;
-pub use crate::compat::HandOver;
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::compat::{HasNew, HasOpen, StoreReading};
 pub use crate::flow::throttling::{retry_throttled, warn_of_throttling};
 #[doc(hidden)]
 pub use crate::flow::urgency::is_urgent;

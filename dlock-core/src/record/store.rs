@@ -1,6 +1,6 @@
 //! [`RecordStore`]: what a store must do to keep lock records.
 
-use super::{ClockReading, HandOver, MAX_QUEUE, Record, WaiterNotifier};
+use super::{ClockReading, MAX_QUEUE, Record, WaiterNotifier};
 use crate::backend::NoteStore;
 use crate::{Capabilities, Clock, Diagnosis, HolderId, LockKey, Moment, Result, Wake};
 use async_trait::async_trait;
@@ -101,12 +101,6 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
     /// [`Snapshot::decode`].
     async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<Self::Version>>;
 
-    #[doc(hidden)]
-    #[deprecated(note = "dlock reads the record itself, so this method need not be implemented")]
-    fn take_prefetched(&self, _key: &LockKey) -> Option<Snapshot<Self::Version>> {
-        None
-    }
-
     /// No API.
     #[doc(hidden)]
     fn gates(&self) -> Option<&dyn super::gate::Gates<Self::Version>> {
@@ -134,25 +128,6 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// [`Effect::Unknown`](crate::Effect::Unknown) if the record may have been written.
     async fn swap(&self, change: &Change<Self::Version>) -> Result<SwapOutcome<Self::Version>>;
-
-    /// dlock does not call this method.
-    #[deprecated(note = "every release uses `swap`")]
-    fn can_hand_over(&self) -> bool {
-        false
-    }
-
-    /// dlock does not call this method.
-    ///
-    /// # Errors
-    /// The same errors as `swap`.
-    #[deprecated(note = "every release uses `swap`")]
-    async fn hand_over(
-        &self,
-        _change: &Change<Self::Version>,
-        _front: &HandOver,
-    ) -> Result<Option<Snapshot<Self::Version>>> {
-        Ok(None)
-    }
 
     /// The maximum number of changes that [`swap_many`](Self::swap_many) sends in one request.
     fn max_batch_size(&self) -> usize {

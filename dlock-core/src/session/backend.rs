@@ -88,10 +88,6 @@ impl<S: SessionStore> SessionBackend<S> {
         Self(Arc::new(SessionPool::new(store, clock, op_timeout)))
     }
 
-    pub(crate) fn map_sessions<T>(&self, map: impl Fn(&S::Session) -> T) -> Vec<T> {
-        self.0.all().iter().map(|session| map(&session.handle)).collect()
-    }
-
     /// Chooses a session for the request, and protects the request's queue entry from clean-up.
     async fn need_entry(&self, request: &Request, answer_by: Moment) -> Result<EntryRef<S>> {
         let entry = self.0.need_entry(request, &request.holder(), answer_by).await?;

@@ -29,8 +29,6 @@ mod pool;
 mod queue;
 mod watching;
 
-#[doc(hidden)]
-pub use crate::compat::HasSessionIds;
 pub use backend::SessionBackend;
 pub use names::EntryNames;
 pub use parking::EntryMove;

@@ -28,7 +28,6 @@ pub(crate) const CLIENT_PARAMETERS: &[&str] = &[
     "in_flight",
     "label",
     "lazy",
-    "local_queue",
     "local_window",
     "op_timeout",
     "outage",

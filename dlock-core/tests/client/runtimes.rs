@@ -193,17 +193,6 @@ async fn lazy_client_starts_while_its_store_is_down_and_connects_once() {
     locks.close().await.unwrap();
 }
 
-#[tokio::test]
-#[allow(deprecated)]
-async fn setting_local_queue_is_accepted_everywhere() {
-    let config: Config =
-        serde_json::from_str(r#"{ "url": "memory:?local_queue=false", "local_queue": true }"#).unwrap();
-    let connected = Registry::new().connect_with(&config).await.unwrap();
-    for locks in [connected, builder(&Memory::new()).local_queue(false).build().unwrap()] {
-        assert!(locks.lock("old").try_acquire().await.unwrap().is_some());
-    }
-}
-
 #[test]
 fn run_releases_the_lock_before_a_panic_ends_the_runtime() {
     for form in ["lock", "all", "scope"] {

@@ -43,10 +43,6 @@ use transactions::Session;
 
 pub use transactions::Fence;
 
-/// The older name of [`SqlDatabase`].
-#[doc(hidden)]
-pub use crate::database::SqlDatabase as Fenced;
-
 /// Runs `body` in a transaction and commits it. Fails if a later holder has already used `resource`.
 ///
 /// The transaction begins with [`admit`], so no earlier holder can write afterwards. Use `run` for every read and write

@@ -268,9 +268,6 @@ async fn ended_session_is_reported_at_once_and_replaced() {
     let locks = Locks::builder(backend.clone()).build().unwrap();
     let guard = locks.lock("k").acquire().await.unwrap();
     let ids = session_ids(&backend);
-    #[allow(deprecated)]
-    let reported = backend.session_ids();
-    assert_eq!(reported, ids);
     tokio::task::block_in_place(|| ids.iter().for_each(|id| server.end_session(*id)));
     let lost = tokio::time::timeout(Duration::from_secs(15), guard.lost()).await.expect("long before the TTL");
     assert_eq!(lost, LostCause::SessionEnded);

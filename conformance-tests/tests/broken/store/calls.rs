@@ -3,7 +3,7 @@
 use super::{Flaw, POLL_INTERVAL, Row, Store, Table, micros, unix_micros};
 use async_trait::async_trait;
 use dlock_core::backend::record::{
-    Change, ClockReading, HandOver, Record, RecordStore, Snapshot, StoreTime, SwapOutcome, WaiterNotifier,
+    Change, ClockReading, Record, RecordStore, Snapshot, StoreTime, SwapOutcome, WaiterNotifier,
 };
 use dlock_core::backend::{Capabilities, NoteStore, TokenSurvives};
 use dlock_core::memory::Memory;
@@ -66,20 +66,8 @@ impl RecordStore for Store {
         None
     }
 
-    fn can_hand_over(&self) -> bool {
-        false
-    }
-
-    async fn hand_over(&self, _: &Change<u64>, _: &HandOver) -> Result<Option<Snapshot<u64>>> {
-        Ok(None)
-    }
-
     fn can_combine_reads(&self) -> bool {
         true
-    }
-
-    fn take_prefetched(&self, _key: &LockKey) -> Option<Snapshot<u64>> {
-        None
     }
 
     fn gates(&self) -> Option<&dyn dlock_core::backend::record::gate::Gates<u64>> {
