@@ -108,10 +108,8 @@ pinned! {
         KEY,
         "INSERT INTO dlock_locks (version, record, holders, expires, last_token, key, changed)",
         "COMMENT ON TABLE dlock_locks IS 'dlock schema 2'",
-        r#"LISTEN "dlock_grants""#,
         r#"LISTEN "dlock_…""#,
         r#""origin":"…""#,
-        // `dlock-sql/tests/waiting.rs` pins what a waiter without an origin gets on `dlock_grants`.
         r#"[["dlock_…","…"]]"#,
     ];
     mariadb: RECORD, &[

@@ -87,7 +87,6 @@ impl LivenessFile {
             Error::new(ErrorKind::Unauthorized, message).with_source(error)
         };
         make_folder(&folder).map_err(failed)?;
-        crate::links::share_with_older_clients(lock_file, &folder);
         remove_unused(&folder, is_named)?;
         let name = HolderId::random().to_string();
         let file = create_locked(&folder, &name).map_err(failed)?;

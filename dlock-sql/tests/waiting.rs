@@ -9,7 +9,6 @@ use dlock_core::backend::record::gate::LONGEST_HOLD;
 use dlock_core::{ErrorKind, LockGuard, Locks, Result};
 use dlock_fixtures::{Relay, wait_until, warnings};
 use futures_util::future::join_all;
-use sqlx::postgres::PgListener;
 use sqlx::{Connection, MySqlConnection, PgConnection};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -91,23 +90,6 @@ async fn clients(url: &str, count: usize) -> Vec<Locks> {
         clients.push(connect(url).await.unwrap());
     }
     clients
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn only_a_waiter_without_its_own_channel_is_notified_on_the_shared_one() {
-    let server = Server::postgres();
-    let url = format!("{}?create=true", server.url());
-    let mut shared = PgListener::connect(&server.url()).await.unwrap();
-    shared.listen("dlock_grants").await.unwrap();
-    let first = connect(&url).await.unwrap().lock("k").acquire().await.unwrap();
-    let with_channel = queue_up(&connect(&url).await.unwrap()).await;
-    let without_channel = queue_up(&connect(&format!("{url}&pooler=true")).await.unwrap()).await;
-    first.release().await.unwrap();
-    granted(with_channel).await.release().await.unwrap();
-    let id = granted(without_channel).await.holder();
-    for expected in [id.to_string(), format!("{id} k")] {
-        assert_eq!(shared.recv().await.unwrap().payload(), expected);
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

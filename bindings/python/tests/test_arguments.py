@@ -77,20 +77,6 @@ def test_client_with_a_fixed_number_of_requests_takes_its_locks(in_flight):
         assert locks.lock("k7").try_acquire() is None
 
 
-@pytest.mark.parametrize("label", [None, "web"])
-def test_pickle_has_in_flight_only_if_it_is_set(monkeypatch, label):
-    locks = dlocks.connect("memory:", prefix="shop", ttl=9, label=label)
-    pickles = [pickle.dumps(one) for one in (locks, locks.lock("a"), locks.all(["a"]))]
-    fixed = pickle.dumps(dlocks.connect("memory:", in_flight=7))
-    loaded = []
-    monkeypatch.setattr("dlocks._connection.Connection", lambda *arguments: loaded.append(arguments))
-    for one in [*pickles, fixed]:
-        pickle.loads(one)
-    # Release 8 requires exactly these five arguments.
-    assert loaded[:3] == [("memory:", "shop", timedelta(seconds=9), None, label)] * 3
-    assert loaded[3] == ("memory:", None, None, None, None, 7)
-
-
 def test_longest_times_do_not_overflow(locks):
     with locks.any(["k"], wait_at_most=timedelta.max, max_hold=timedelta.max) as held:
         held.extend_max_hold(timedelta.max)

@@ -1,8 +1,7 @@
 //! Tells a nested `dlock` whether it belongs to the job of an outer one (rule S4).
 //!
 //! A descendant in the same session always does. A descendant in another session asks the supervisor, because only the
-//! supervisor knows the sessions that it will end with the lock. A supervisor before release 8 ends none of them,
-//! and does not listen.
+//! supervisor knows the sessions that it will end with the lock.
 
 use super::process::Process;
 use rustix::process::{Pid, getsid};
@@ -40,8 +39,7 @@ pub(crate) fn is_in_job_of(dlock: u32, purpose: Purpose) -> bool {
 }
 
 fn ask(supervisor: &Process, purpose: Purpose) -> io::Result<bool> {
-    // Release 8 has only the socket of `UseLock`.
-    let mut socket = connect(supervisor, purpose).or_else(|_| connect(supervisor, Purpose::UseLock))?;
+    let mut socket = connect(supervisor, purpose)?;
     socket.set_read_timeout(Some(PATIENCE))?;
     let mut answer = [0];
     socket.read_exact(&mut answer)?;

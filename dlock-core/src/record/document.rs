@@ -2,22 +2,21 @@
 
 use super::StoreTime;
 use crate::{Error, ErrorKind, HolderId, Mode, Request};
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use std::borrow::Cow;
+use serde::{Deserialize, Deserializer, Serialize};
 use std::time::Duration;
 
 /// The state of one lock. See the [module documentation](super) for an example.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Record {
     /// The largest fencing token of all holders so far.
     pub last_token: u64,
     /// The largest fencing token of all exclusive holders so far, or zero if it is unknown.
     pub last_exclusive: u64,
     /// The holders of the lock, oldest first.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub holders: Vec<Holder>,
     /// The waiters, in the order in which they will get the lock.
-    #[serde(default, deserialize_with = "read_queue")]
+    #[serde(default, deserialize_with = "read_queue", skip_serializing_if = "Vec::is_empty")]
     pub queue: Vec<Waiter>,
 }
 
@@ -103,48 +102,16 @@ pub struct Waiter {
     pub alive_until: StoreTime,
 }
 
-/// A [`Record`] as it is written.
-#[derive(Serialize)]
-struct Written<'a> {
-    last_token: u64,
-    last_exclusive: u64,
-    #[serde(skip_serializing_if = "<[_]>::is_empty")]
-    holders: &'a [Holder],
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    queue: Vec<StoredWaiter<'a>>,
-}
-
-/// Earlier releases grant a permit by the waiter's `mode` alone. So that field has the smallest limit up to this waiter
-/// (rule L2).
-#[derive(Serialize, Deserialize)]
-struct StoredWaiter<'a> {
+/// A stored waiter may have its mode in `own_mode`, and a smaller limit in `mode`.
+#[derive(Deserialize)]
+struct StoredWaiter {
     #[serde(flatten)]
-    waiter: Cow<'a, Waiter>,
-    /// The mode that the waiter has asked for, if it differs.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    waiter: Waiter,
     own_mode: Option<Mode>,
 }
 
-impl Serialize for Record {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut strictest = self.holders.iter().map(|holder| holder.entry.mode).min_by_key(|mode| mode.permits());
-        let mut queue = Vec::with_capacity(self.queue.len());
-        for waiter in &self.queue {
-            let own = waiter.entry.mode;
-            let mode = strictest.filter(|mode| mode.is_compatible_with(own) && mode.permits() < own.permits());
-            let mode = *strictest.insert(mode.unwrap_or(own));
-            let mut waiter = Cow::Borrowed(waiter);
-            let own_mode = (mode != own).then(|| std::mem::replace(&mut waiter.to_mut().entry.mode, mode));
-            queue.push(StoredWaiter { waiter, own_mode });
-        }
-        Written { last_token: self.last_token, last_exclusive: self.last_exclusive, holders: &self.holders, queue }
-            .serialize(serializer)
-    }
-}
-
 fn read_queue<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Waiter>, D::Error> {
-    let restore = |StoredWaiter { waiter, own_mode }| {
-        let mut waiter: Waiter = waiter.into_owned();
+    let restore = |StoredWaiter { mut waiter, own_mode }| {
         waiter.entry.mode = own_mode.unwrap_or(waiter.entry.mode);
         waiter
     };

@@ -70,7 +70,6 @@ impl Record {
 
     /// Acquires the lock. If this id already has a lease or a queue entry, extends it instead.
     pub fn acquire(&mut self, entry: Entry, kind: AcquireKind, view: &ExpiryView) -> AcquireOutcome {
-        self.restore_limit(&entry);
         if let Some(holder) = self.renew(&entry.id, view) {
             return AcquireOutcome::Granted(holder);
         }
@@ -95,15 +94,6 @@ impl Record {
         }
         self.queue.push(Waiter { entry: Entry { since: view.now.unix_micros, ..entry }, alive_until });
         AcquireOutcome::Queued
-    }
-
-    /// An earlier release may have left this acquisition only the smaller limit that was in force (rule L2).
-    fn restore_limit(&mut self, own: &Entry) {
-        let holders = self.holders.iter_mut().map(|holder| &mut holder.entry);
-        let mut entries = holders.chain(self.queue.iter_mut().map(|waiter| &mut waiter.entry));
-        if let Some(stored) = entries.find(|stored| stored.id == own.id && stored.mode.is_compatible_with(own.mode)) {
-            stored.mode = own.mode;
-        }
     }
 
     /// Renews a lease for one TTL from now. `None` if the record has no such holder.
@@ -289,24 +279,16 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn earlier_release_finds_the_limit_in_force_and_may_drop_the_waiters_own() {
+    fn stored_own_mode_is_the_mode_of_its_waiter() {
         let mut record = Record::default();
-        for (id, limit) in [("a", 2), ("b", 3), ("c", 3), ("d", 1), ("e", 3)] {
+        for (id, limit) in [("a", 1), ("b", 3)] {
             record.acquire(permit(id, limit), AcquireKind::Enqueue, &at(0));
         }
-        assert_eq!(Record::decode(record.encode().as_bytes()).unwrap(), record);
-        let json = serde_json::to_string(&record).unwrap();
-        assert_eq!(serde_json::from_str::<Record>(&json).unwrap(), record);
-        let limits = |record: &Record| record.entries().map(|(entry, _)| entry.mode.permits()).collect::<Vec<_>>();
-        assert_eq!(limits(&serde_json::from_str(&json.replace("own_mode", "unknown")).unwrap()), [2, 3, 2, 1, 1]);
-
-        let mut record = Record::decode(record.encode().replace("own_mode", "unknown").as_bytes()).unwrap();
-        assert_eq!(limits(&record), [2, 3, 2, 1, 1]);
-        record.remove(&entry("a").id, &at(0));
-        for id in ["c", "e"] {
-            record.acquire(permit(id, 3), AcquireKind::Refresh, &at(0));
-        }
-        assert_eq!((holders(&record), limits(&record)), ("bc".to_owned(), vec![3, 3, 1, 3]));
+        let [one, three] = [1, 3].map(|limit| serde_json::to_string(&permit("", limit).mode).unwrap());
+        let stored = record.encode().replace(&three, &format!(r#"{one},"own_mode":{three}"#));
+        assert!(stored.contains("own_mode"));
+        assert_eq!(Record::decode(stored.as_bytes()).unwrap(), record);
+        assert_eq!(serde_json::from_str::<Record>(&stored).unwrap(), record);
     }
 
     #[test]

@@ -53,8 +53,6 @@ local TOO_LARGE = 9007199254740992
 local LONGEST_QUEUE_TTL = 15000
 local QUEUE_DURATION = '20000'
 local LONGEST_QUEUE = 512
--- How soon a waiter asks again while the limits of permits differ, in milliseconds.
-local CHANGING_LIMIT_PAUSE = 1000
 -- The longest TTL of a step under a ticket, in milliseconds.
 local LONGEST_STEP = 30000
 
@@ -389,10 +387,6 @@ local function run(key, fence_key, queue, waiters, withdrawn, id, name, ttl, opt
     -- If the first waiter or the waiter in front has crashed, this waiter may get the lock once that entry expires.
     local in_front = waiter_in_front()
     local pause = first and in_front and math.floor(math.min(first.expiry, in_front.expiry) - now) or false
-    -- An earlier release hands no permit to a waiter whose limit differs from the holders'.
-    if find(mode, '^permit:') and (held_as ~= mode or in_front and in_front.mode ~= mode) then
-      pause = math.min(pause or CHANGING_LIMIT_PAUSE, CHANGING_LIMIT_PAUSE)
-    end
     return {'waiting', pause, describe()}
   end
   local is_done, reply = pcall(change)

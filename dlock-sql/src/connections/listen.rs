@@ -4,7 +4,7 @@ use super::idle::SPARE;
 use crate::config::POLL_INTERVAL;
 use crate::error::{Problem, classify, is_refused};
 use crate::lock_table::LockTable;
-use dlock_core::backend::record::{Change, Entry, Holder};
+use dlock_core::backend::record::{Change, Holder};
 use dlock_core::{Clock, HolderId, Moment};
 use sqlx::postgres::{PgListener, PgPoolOptions};
 use sqlx::{Postgres, Row};
@@ -14,30 +14,16 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
-/// The channel that all clients listen to. Clients that have no channel of their own, or don't know of them, use only
-/// this one.
-const CHANNEL: &str = "dlock_grants";
-
-/// The channel of one client. On [`CHANNEL`], each grant would wake every client. `None` if dlock has not written this
-/// origin.
+/// The channel of one client. `None` if dlock has not written this origin.
 fn channel_of(origin: &str) -> Option<String> {
     (origin.len() <= 32 && origin.bytes().all(|byte| byte.is_ascii_hexdigit())).then(|| format!("dlock_{origin}"))
 }
 
-/// The channels and texts that wake the waiters that got a lock. On [`CHANNEL`], each waiter gets `ID` and `ID KEY`,
-/// because each of the released versions reads only one of the two forms.
+/// The channels and texts that wake the waiters that got a lock. A waiter without a channel polls.
 pub(crate) fn notifications<V>(change: &Change<V>) -> Vec<[String; 2]> {
     let granted = change.granted.iter().filter_map(|id| change.next.holder(id));
-    let notify = |Holder { entry: Entry { id, origin, .. }, .. }: &Holder| match origin.as_deref().and_then(channel_of)
-    {
-        Some(channel) => vec![[channel, id.to_string()]],
-        None => [id.to_string(), format!("{id} {}", change.key)].map(|text| [CHANNEL.to_owned(), text]).into(),
-    };
-    granted.flat_map(notify).collect()
-}
-
-fn waiter_in(notification: &str) -> HolderId {
-    HolderId::from_store(notification.split_once(' ').map_or(notification, |(id, _)| id))
+    let notify = |Holder { entry, .. }: &Holder| Some([channel_of(entry.origin.as_deref()?)?, entry.id.to_string()]);
+    granted.filter_map(notify).collect()
 }
 
 /// The name of the connection in the server's list of connections.
@@ -167,7 +153,7 @@ impl ListenTask {
         let mut connected = None;
         let test = async {
             let listener = connected.insert(self.connect().await?);
-            listener.listen_all([CHANNEL, &self.own_channel]).await?;
+            listener.listen(&self.own_channel).await?;
             let word = format!("test {:016x}", dlock_core::backend::random_id());
             let notify = format!("SELECT pg_notify('{}', '{word}')", self.own_channel);
             self.table.connections.run_errand(&notify, limit).await?;
@@ -206,7 +192,9 @@ impl ListenTask {
                 }
             };
             match received {
-                Some(Ok(Some(notification))) => self.table.notifier.notify(&waiter_in(notification.payload())),
+                Some(Ok(Some(notification))) => {
+                    self.table.notifier.notify(&HolderId::from_store(notification.payload()))
+                }
                 Some(Ok(None) | Err(_)) => {
                     return tracing::debug!(
                         target: "dlock_sql::listen",
@@ -257,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_waiter_without_a_channel_gets_both_forms_of_a_notification() {
+    fn only_a_waiter_with_a_channel_gets_a_notification() {
         let holder = |(id, origin): (&str, Option<&str>)| {
             let entry = serde_json::json!({
                 "id": id, "mode": "shared", "ttl_ms": 1, "label": "", "since": 1, "origin": origin, "token": 1,
@@ -270,9 +258,6 @@ mod tests {
         let next = dlock_core::backend::record::Record { holders, ..Default::default() };
         let key = dlock_core::LockKey::new("a key").unwrap();
         let sent = notifications(&Change::<i64> { key, expected: None, next, granted, answer_by: Moment::MAX });
-        let expected =
-            [[CHANNEL, "4f0c"], [CHANNEL, "4f0c a key"], ["dlock_0b1e", "5a"], [CHANNEL, "6b"], [CHANNEL, "6b a key"]];
-        assert_eq!(sent, expected);
-        assert!(sent[..2].iter().all(|[_, text]| waiter_in(text).as_str() == "4f0c"));
+        assert_eq!(sent, [["dlock_0b1e", "5a"]]);
     }
 }

@@ -30,7 +30,7 @@ class Connection:
         ttl: timedelta | None,
         op_timeout: timedelta | None,
         label: str | None,
-        # The pickles of earlier releases lack this argument.
+        # A pickle may lack this argument.
         in_flight: int | None = None,
     ) -> None:
         self._arguments = (url, prefix, ttl, op_timeout, label, in_flight)
@@ -45,9 +45,7 @@ class Connection:
         self.clients: dict[int, _native.Client] = {}
 
     def __reduce__(self) -> tuple[type[Self], tuple[object, ...]]:
-        # A worker with release 8 or earlier can load the pickle only without `in_flight`.
-        *others, in_flight = self._arguments
-        return type(self), tuple(others) if in_flight is None else self._arguments
+        return type(self), self._arguments
 
     def key(self, name: str) -> Key:
         url, prefix, *_ = self._arguments

@@ -10,7 +10,7 @@ use crate::{messages, text};
 use dlocks::__private::{Retired, reinstate, retire};
 use dlocks::{ErrorKind, HolderInfo, Job, LockGuard, Locks, Moment};
 use futures_util::StreamExt;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -19,9 +19,6 @@ const LOOK_EVERY: Duration = Duration::from_secs(15);
 const LOOK_IN_ROLLOUT: Duration = Duration::from_secs(2);
 /// A replica replaces its hold this often, so that no alert takes it for a holder that hangs.
 const LONGEST_HOLD: Duration = Duration::from_secs(600);
-/// Replicas of release 6 don't hold the lock, and each of their runs makes a job due again. So it is retired repeatedly
-/// for this long.
-const ROLLOUT: Duration = Duration::from_secs(3_600);
 
 /// The jobs that this replica shares with others, by their keys.
 type Jobs = BTreeMap<String, Job>;
@@ -40,7 +37,6 @@ impl Fleet {
             join_at: Moment::MIN,
             reinstate_at: Moment::MAX,
             others: Others::Unknown,
-            retired: HashMap::new(),
         };
         tokio::spawn(member.serve(jobs));
         Self(sender)
@@ -61,8 +57,6 @@ struct Member {
     /// hold.
     reinstate_at: Moment,
     others: Others,
-    /// Each key that this replica has retired, and when its rollout is over.
-    retired: HashMap<String, Moment>,
 }
 
 /// How the keys of the other replicas compare with this one's.
@@ -80,7 +74,6 @@ impl Member {
         while changed.is_ok() {
             let earlier = self.fingerprint();
             self.jobs = jobs.borrow_and_update().clone();
-            self.retired.retain(|key, _| !self.jobs.contains_key(key));
             if self.fingerprint() != earlier {
                 self.join_at = Moment::MIN;
             }
@@ -157,7 +150,7 @@ impl Member {
                     text::holder_name(&replica)
                 ));
             }
-            (None, Others::Agree) => self.retire_again().await?,
+            (None, Others::Agree) => {}
             (None, _) => self.retire_other_jobs().await?,
         }
         Ok(())
@@ -192,7 +185,6 @@ impl Member {
                 return Ok(());
             }
             if let Some(Some(retired)) = unless_damaged(Box::pin(retire(&self.locks.job(key))).await)? {
-                self.retired.insert(key.to_owned(), self.locks.clock().now() + ROLLOUT);
                 messages::queue(&format!(
                     "{key}: retired, because it has left the crontab; it leaves {} behind",
                     remains(&retired)
@@ -200,17 +192,6 @@ impl Member {
             }
         }
         self.others = Others::Agree;
-        Ok(())
-    }
-
-    async fn retire_again(&mut self) -> dlocks::Result<()> {
-        let now = self.locks.clock().now();
-        self.retired.retain(|_, until| now < *until);
-        for key in self.retired.keys() {
-            if let Some(Some(_)) = unless_damaged(Box::pin(retire(&self.locks.job(key))).await)? {
-                messages::queue(&format!("{key}: retired again, because another process has used it since"));
-            }
-        }
         Ok(())
     }
 }
