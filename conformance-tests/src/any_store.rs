@@ -200,7 +200,7 @@ impl<S: RecordStore> RecordStore for Erased<S> {
         self.0.expect_turn(key, waiter, record)
     }
 
-    fn gates(&self) -> Option<&dyn dlock_core::backend::record::gate::Gates<AnyVersion>> {
+    fn gates(&self) -> Option<&dyn dlock_core::__private::gate::Gates<AnyVersion>> {
         None
     }
 

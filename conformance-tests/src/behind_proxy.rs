@@ -152,7 +152,7 @@ impl RecordStore for BehindProxy {
         self.store.max_bulk_size()
     }
 
-    fn gates(&self) -> Option<&dyn dlock_core::backend::record::gate::Gates<AnyVersion>> {
+    fn gates(&self) -> Option<&dyn dlock_core::__private::gate::Gates<AnyVersion>> {
         None
     }
 

@@ -1,6 +1,6 @@
 //! [`Connections`]: limits the requests in flight. Each needs a socket, and the SDK's pool has no limit of its own.
 
-use dlock_core::backend::record::is_urgent;
+use dlock_core::__private::is_urgent;
 use dlock_core::{Clock, Moment};
 use tokio::sync::{Semaphore, SemaphorePermit};
 

@@ -3,7 +3,8 @@
 use crate::collection::{Collection, Scanned, Stored, Swapped};
 use crate::options::POOL_SIZE;
 use async_trait::async_trait;
-use dlock_core::backend::{Note, NoteStore, NoteTurns};
+use dlock_core::__private::NoteTurns;
+use dlock_core::backend::{Note, NoteStore};
 use dlock_core::{LockKey, Result};
 use futures_core::stream::BoxStream;
 use futures_util::StreamExt;

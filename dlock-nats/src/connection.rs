@@ -7,7 +7,8 @@ use async_nats::{
     Client, ConnectOptions, Event, HeaderMap, Message, ReconnectToServer, Request, RequestErrorKind, Server,
     ServerAddr, ServerError, Subscriber,
 };
-use dlock_core::backend::record::{WaiterNotifier, is_urgent};
+use dlock_core::__private::is_urgent;
+use dlock_core::backend::record::WaiterNotifier;
 use dlock_core::backend::{locked, random_id};
 use dlock_core::{Clock, Effect, Moment, Result};
 use std::collections::VecDeque;

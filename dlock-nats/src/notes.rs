@@ -6,7 +6,8 @@
 use crate::messages::{Messages, SCAN_REQUESTS};
 use crate::subjects::Subjects;
 use async_trait::async_trait;
-use dlock_core::backend::{Note, NoteStore, in_groups};
+use dlock_core::__private::in_groups;
+use dlock_core::backend::{Note, NoteStore};
 use dlock_core::{Effect, Error, LockKey, Moment, Result};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};

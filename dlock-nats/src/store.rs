@@ -10,11 +10,12 @@ use crate::reply::{Purged, StoredMessage};
 use crate::servers::{leave_if_sick, open_healthy};
 use async_nats::{ConnectOptions, HeaderMap, Subscriber};
 use async_trait::async_trait;
+use dlock_core::__private::in_groups;
 use dlock_core::backend::record::{
     Change, ClockReading, Connect, Purge, Purger, Record, RecordBackend, RecordStore, Snapshot, StoreTime, SwapOutcome,
     WaiterNotifier,
 };
-use dlock_core::backend::{Capabilities, NoteStore, in_groups, locked, retry_connect};
+use dlock_core::backend::{Capabilities, NoteStore, locked, retry_connect};
 use dlock_core::{Clock, Effect, Error, HolderId, LockKey, Moment, Result, StoreUrl};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};

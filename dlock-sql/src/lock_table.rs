@@ -11,7 +11,7 @@ use crate::schema::{self, Found, VERSION};
 use crate::statements::reply::{Reply, snapshot};
 use crate::statements::table_name::TableName;
 use crate::statements::{Arg, Statements};
-use dlock_core::backend::NoteTurns;
+use dlock_core::__private::NoteTurns;
 use dlock_core::backend::record::{Snapshot, WaiterNotifier};
 use dlock_core::{Clock, Error, LockKey, Moment, Result};
 use sqlx::Pool;

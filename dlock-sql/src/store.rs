@@ -12,7 +12,7 @@ use crate::statements::reply::listed;
 use crate::statements::swap::Swap;
 use crate::statements::{Arg, NOTE_MARK, PAGE};
 use async_trait::async_trait;
-use dlock_core::backend::record::gate::Gates;
+use dlock_core::__private::gate::Gates;
 use dlock_core::backend::record::{
     Change, Purge, Purger, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
 };

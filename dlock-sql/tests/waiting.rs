@@ -4,8 +4,8 @@
 mod common;
 
 use common::{Server, connect};
+use dlock_core::__private::gate::LONGEST_HOLD;
 use dlock_core::backend::record::Record;
-use dlock_core::backend::record::gate::LONGEST_HOLD;
 use dlock_core::{ErrorKind, LockGuard, Locks, Result};
 use dlock_fixtures::{Relay, wait_until, warnings};
 use futures_util::future::join_all;

@@ -7,7 +7,7 @@ use crate::process::ProcessBound;
 use crate::runs::{Runs, Task, end_of_term};
 use crate::settings::{JobSettings, LockSettings, Target};
 use crate::slot::{Guard, Slot};
-use dlocks::internal::spawn_reporting;
+use dlocks::__private::spawn_reporting;
 use dlocks::{Error, ErrorKind, HolderId, JobOutcome, Locks, Result, Ticket, Ttl};
 use futures_util::future::{join_all, join3};
 use futures_util::{FutureExt, TryStreamExt};

@@ -2,7 +2,7 @@
 
 use crate::error::{Raises, check_parking_time, in_argument, without_panic};
 use crate::slot::Guard;
-use dlocks::internal::{utc_offset, zone_name};
+use dlocks::__private::{utc_offset, zone_name};
 use dlocks::{
     Election, Error, ErrorKind, Job, JobGuard, JobOutcome, JobRun, Lock, LockKey, Locks, Period, Result, RunState, Ttl,
 };

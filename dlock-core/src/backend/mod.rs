@@ -24,8 +24,10 @@ pub(crate) mod listing;
 pub(crate) mod notes;
 pub(crate) mod notifier;
 pub(crate) mod parked;
+pub mod record;
 pub(crate) mod release_state;
 pub(crate) mod request;
+pub mod session;
 pub(crate) mod shared_attempt;
 pub(crate) mod standing;
 
@@ -38,16 +40,10 @@ pub use crate::types::host::Host;
 pub use crate::types::mutex::locked;
 pub use crate::types::note::Note;
 pub use crate::url::table::{Parameter, PathKind, Property, StoreTable};
-#[doc(inline)]
-pub use crate::{record, session};
 pub use cancel::Cancel;
 pub use capabilities::{Capabilities, InspectFields, Lifetime, TokenSurvives, TtlRange, Wake};
 pub use lease::{Deadline, Lease, Release, drift, valid_until};
-#[doc(hidden)]
-pub use listing::in_groups;
 pub use notes::NoteStore;
-#[doc(hidden)]
-pub use notes::NoteTurns;
 pub use notifier::{Subscription, WaiterNotifier};
 pub use parked::Parked;
 pub use release_state::ReleaseState;

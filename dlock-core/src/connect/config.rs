@@ -87,7 +87,7 @@ impl Config {
         Ok(())
     }
 
-    /// The `op_timeout` parameter of a URL, or the default. The `connect` function of a [`Driver`](crate::Driver) must
+    /// The `op_timeout` parameter of a URL, or the default. The `connect` function of a [`Driver`](crate::backend::Driver) must
     /// return within this time.
     ///
     /// # Errors

@@ -48,8 +48,9 @@ fn is_pipe(path: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use crate::Registry;
+    use crate::backend::Driver;
     use crate::url::table::{PathKind, StoreTable};
-    use crate::{Driver, Registry};
 
     #[test]
     fn only_files_and_providers_can_change() {

@@ -39,7 +39,7 @@ mod command;
 pub(crate) mod crontab;
 pub(crate) mod guard;
 mod history;
-pub mod internal;
+pub(crate) mod internal;
 pub(crate) mod job;
 mod notes;
 mod outlook;

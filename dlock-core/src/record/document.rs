@@ -5,7 +5,7 @@ use crate::{Error, ErrorKind, HolderId, Mode, Request};
 use serde::{Deserialize, Deserializer, Serialize};
 use std::time::Duration;
 
-/// The state of one lock. See the [module documentation](super) for an example.
+/// The state of one lock. See the [module documentation](crate::backend::record) for an example.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Record {
     /// The largest fencing token of all holders so far.

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 /// A record's expired entries, along with the store's current time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-#[doc(hidden)]
 pub struct ExpiryView {
     /// The time on the store's clock.
     pub now: StoreNow,
@@ -31,7 +30,6 @@ impl ExpiryView {
 /// Decides which entries of a record have expired. The tracker does no I/O and reads no clock, so that the model
 /// checker can simulate time.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-#[doc(hidden)]
 pub struct ExpiryTracker {
     clock: StoreClock,
     /// When the store's clock was last read.

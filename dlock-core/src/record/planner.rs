@@ -9,7 +9,6 @@ use std::time::Duration;
 
 /// What to do next when updating a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[doc(hidden)]
 pub enum UpdatePlan<T> {
     /// Return this result without writing anything.
     Answer(T),
@@ -31,7 +30,6 @@ pub enum UpdatePlan<T> {
 ///
 /// `was_read` is `false` if the record comes from the cache. If `always_write` is `true`, the record is written even if
 /// it has not changed. The record then gets a new version, so that an earlier write that is still in flight fails.
-#[doc(hidden)]
 pub fn plan_update<T>(
     record: &Record,
     was_read: bool,
@@ -52,7 +50,6 @@ pub fn plan_update<T>(
 
 /// How long a waiter may pause before it reads the record again. `None` if the waiter must update the record now,
 /// because its queue entry is gone or another entry has expired.
-#[doc(hidden)]
 pub fn time_to_next_read(record: &Record, waiter: &HolderId, view: &ExpiryView) -> Option<Duration> {
     let position = record.queue.iter().position(|other| other.entry.id == *waiter)?;
     let mut updated = record.clone();

@@ -56,7 +56,6 @@ impl ClockReading {
 
 /// The current time on the store's clock, which is between `earliest` and `latest`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-#[doc(hidden)]
 pub struct StoreNow {
     /// A lower bound on the clock's current time.
     pub earliest: StoreTime,
@@ -68,7 +67,6 @@ pub struct StoreNow {
 
 /// Estimates the time on the store's clock from earlier readings and the local clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-#[doc(hidden)]
 pub struct StoreClock {
     estimate: Option<Estimate>,
     jumped: Option<Moment>,

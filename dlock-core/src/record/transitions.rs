@@ -13,16 +13,14 @@ use std::time::Duration;
 pub const MAX_QUEUE: usize = 128;
 // Rule E7.
 /// The maximum number of holders and waiters in a record.
-#[doc(hidden)]
-pub const MAX_ENTRIES: usize = 512;
+pub(super) const MAX_ENTRIES: usize = 512;
 
 // Rule T2.
 /// How far a range of fencing tokens may reach beyond the store's clock, in microseconds.
-pub const MAX_TOKEN_LEAD: u64 = 2048;
+pub(super) const MAX_TOKEN_LEAD: u64 = 2048;
 
 /// The kind of an acquire request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[doc(hidden)]
 pub enum AcquireKind {
     /// Take the lock if it is free, but don't join the queue.
     Try,
@@ -35,7 +33,6 @@ pub enum AcquireKind {
 
 /// The result of a request to acquire a lock.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-#[doc(hidden)]
 pub enum AcquireOutcome {
     /// The client holds the lock.
     Granted(Holder),

@@ -7,7 +7,8 @@ use super::parking::{Mover, NewTime};
 use super::pool::SessionPool;
 use super::watching::{News, Watcher};
 use super::{Queue, QueueEntry, SessionStore, TryEnqueue};
-use crate::backend::{Lease, NoteStore, Parked, in_groups};
+use crate::backend::listing::in_groups;
+use crate::backend::{Lease, NoteStore, Parked};
 use crate::{
     Attempt, Capabilities, Clock, Effect, Error, ErrorKind, HolderId, LockBackend, LockInfo, LockKey, Mode, Moment,
     Request, Result, Standing, StoreUrl, backoff,

@@ -26,7 +26,7 @@ pub(crate) struct Spelling {
     /// What the parameters hold that the driver knows.
     pub(crate) values: BTreeMap<String, Value>,
     pub(crate) is_read_only: bool,
-    /// Whether a [`Driver`](crate::Driver) has replaced other clients' names by its own.
+    /// Whether a [`Driver`](crate::backend::Driver) has replaced other clients' names by its own.
     pub(crate) is_translated: bool,
 }
 

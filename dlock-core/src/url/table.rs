@@ -1,7 +1,7 @@
 //! [`StoreTable`]: what a store says about its URLs.
 
 /// Describes a store's URLs. Messages, hints and `dlock --help` come from this table: see
-/// [`Driver::from_table`](crate::Driver::from_table).
+/// [`Driver::from_table`](crate::backend::Driver::from_table).
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct StoreTable {
@@ -45,7 +45,7 @@ pub enum Property {
     /// A user without a password is never a token, so `{:#}` shows it. Use that form only for a URL with which a client
     /// has connected.
     UserIsNoSecret,
-    /// A URL's password is an access key, which the driver uses without [`with_login`](crate::Driver::with_login).
+    /// A URL's password is an access key, which the driver uses without [`with_login`](crate::backend::Driver::with_login).
     PasswordIsKey,
     /// The scheme may end with another language's driver, as in `scheme+driver://`. dlock ignores that part.
     DriverInScheme,

@@ -1,6 +1,7 @@
 //! Property tests for encoded values (records, keys and URLs) and for the estimate of a store's clock.
 
-use dlock_core::backend::record::{ClockReading, Entry, Holder, Record, StoreClock, StoreTime, Waiter};
+use dlock_core::__private::StoreClock;
+use dlock_core::backend::record::{ClockReading, Entry, Holder, Record, StoreTime, Waiter};
 use dlock_core::{ErrorKind, HolderId, LockKey, Mode, Moment, StoreUrl};
 use proptest::prelude::*;
 use std::num::NonZeroU32;

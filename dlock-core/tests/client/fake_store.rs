@@ -3,7 +3,7 @@
 use crate::seeds::random_below;
 use async_trait::async_trait;
 use dlock_core::__private::draw_pauses_from;
-use dlock_core::backend::record::gate::Gates;
+use dlock_core::__private::gate::Gates;
 use dlock_core::backend::record::{
     Change, ClockReading, MAX_QUEUE, Record, RecordBackend, RecordStore, Snapshot, StoreTime, SwapOutcome,
 };

@@ -3,7 +3,7 @@
 use crate::fake_store::{FakeGates, FakeStore, Profile};
 use crate::support::{SECOND, poll_once};
 use async_trait::async_trait;
-use dlock_core::backend::record::gate::{Entered, Gate, Gates, Take, Then, Visit};
+use dlock_core::__private::gate::{Entered, Gate, Gates, Take, Then, Visit};
 use dlock_core::backend::record::{Change, RecordBackend, RecordStore, SwapOutcome};
 use dlock_core::backend::{Attempt, LockBackend, Request};
 use dlock_core::memory::Memory;

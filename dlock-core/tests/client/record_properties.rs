@@ -1,10 +1,9 @@
 //! Tests a lock record with long random sequences of events from three clients. The model checker in
 //! `testing/model-check` covers all short sequences.
 
+use dlock_core::__private::{AcquireKind, AcquireOutcome, ExpiryView, StoreNow};
 use dlock_core::backend::drift;
-use dlock_core::backend::record::{
-    AcquireKind, AcquireOutcome, Entry, ExpiryView, MAX_QUEUE, Record, StoreNow, StoreTime,
-};
+use dlock_core::backend::record::{Entry, MAX_QUEUE, Record, StoreTime};
 use dlock_core::{HolderId, Mode};
 use proptest::prelude::*;
 use std::num::NonZeroU32;

@@ -94,7 +94,7 @@ async fn hung_run_stays_stopped_only_if_it_was_broken_before_its_pause_expired()
                 let hangs = own.start(&held) == 0;
                 async move { if hangs { std::future::pending().await } else { Ok::<_, String>(()) } }
             };
-            dlock_core::internal::spawn_uninterrupted(&fleet.schedule(NIGHTLY), work).unwrap();
+            dlock_core::__private::spawn_uninterrupted(&fleet.schedule(NIGHTLY), work).unwrap();
         }
         fleet.go_to("03-01 03:01").await;
         pass(&fleet.clock, 20).await;

@@ -5,7 +5,7 @@ use crate::jobs::{begin, runs, states};
 use crate::support::{SECOND, client};
 use crate::{events, pass, settle, with_time};
 use dlock_core::backend::NoteStore;
-use dlock_core::{Error, ErrorKind, Held, Job, JobOutcome, LockKey, RunState, SpawnedJob, internal};
+use dlock_core::{__private, Error, ErrorKind, Held, Job, JobOutcome, LockKey, RunState, SpawnedJob};
 use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -32,7 +32,7 @@ fn spawn_long(fleet: &Fleet, job: &Job, shutdown: Shutdown) -> SpawnedJob {
             }
         }
     };
-    if shutdown == Shutdown::Kill { internal::spawn_uninterrupted(job, work) } else { job.spawn(work) }.unwrap()
+    if shutdown == Shutdown::Kill { __private::spawn_uninterrupted(job, work) } else { job.spawn(work) }.unwrap()
 }
 
 /// Replaces the replica that has the run, `count` times. Returns the fleet a little later.
@@ -112,7 +112,7 @@ async fn default_attempts_of_a_schedule_outlast_an_hour_and_are_six() {
     for (times, end) in [("0 0 1 * *", "03-01 05:00"), ("90m", "03-01 01:29"), ("70m", "03-01 01:09")] {
         let fleet = Fleet::at("02-28 23:59");
         // Periods of 70 minutes begin at another time.
-        let first = internal::next_time(&crate::fleet::period(times), fleet.now()).unwrap();
+        let first = __private::next_time(&crate::fleet::period(times), fleet.now()).unwrap();
         for _ in 0..2 {
             fleet.spawn_failing(&fleet.schedule(times), usize::MAX);
         }
@@ -137,7 +137,7 @@ async fn work_that_kills_its_process_is_slowed_down_until_its_next_time() {
                 killed.fetch_add(usize::from(work_fleet.memory.lose("a")), Ordering::Relaxed);
                 pending::<Result<(), Error>>()
             };
-            internal::spawn_uninterrupted(&nightly(fleet.job()), work).unwrap();
+            __private::spawn_uninterrupted(&nightly(fleet.job()), work).unwrap();
             settle().await;
             if deployed > 100 {
                 panic!("{:?}", fleet.ran());

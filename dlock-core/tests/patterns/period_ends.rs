@@ -6,7 +6,7 @@ use crate::support::SECOND;
 use crate::watched::Watched;
 use crate::{clock_start, events, pass};
 use dlock_core::memory::Memory;
-use dlock_core::{Clock, Error, ErrorKind, HolderId, Job, Locks, RunState, internal};
+use dlock_core::{__private, Clock, Error, ErrorKind, HolderId, Job, Locks, RunState};
 use std::time::Duration;
 
 /// A manual clock starts at the beginning of one of these periods.
@@ -63,7 +63,7 @@ async fn only_the_limit_of_its_user_hurries_the_store_for_a_command() {
         if let Some(limit) = limit {
             job = job.wait_at_most(limit);
         }
-        let job = internal::as_command(job, outer_locks, SECOND * 60);
+        let job = __private::as_command(job, outer_locks, SECOND * 60);
         let (outcome, ()) = tokio::join!(job.run(async |_| Ok::<_, Error>(())), pass(&clock, 5));
         assert_eq!((outcome.err().map(|error| error.kind()), states(&job).await), expected, "{limit:?}");
     }

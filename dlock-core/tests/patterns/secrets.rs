@@ -2,7 +2,7 @@
 
 use crate::support::SECOND;
 use async_trait::async_trait;
-use dlock_core::backend::record::gate::{Entered, Gate, Then};
+use dlock_core::__private::gate::{Entered, Gate, Then};
 use dlock_core::backend::record::{Change, ClockReading, RecordBackend, RecordStore, Snapshot, SwapOutcome};
 use dlock_core::backend::{
     Attempt, Capabilities, Deadline, Driver, Lease, LockBackend, NoteStore, Parked, Release, Request,

@@ -4,7 +4,7 @@ use crate::fleet::{Fleet, time};
 use crate::jobs::{begin, runs, states};
 use crate::support::{SECOND, client};
 use crate::{pass, settle};
-use dlock_core::{Error, ErrorKind, Held, RunState, internal};
+use dlock_core::{__private, Error, ErrorKind, Held, RunState};
 use std::future::pending;
 
 const NIGHTLY: &str = "0 3 * * *";
@@ -66,7 +66,7 @@ async fn pause_and_break_stop_a_run_until_it_is_retried() {
                 async move { if hangs { pending().await } else { Ok::<_, Error>(()) } }
             };
             let job = fleet.schedule(NIGHTLY);
-            if is_stuck { internal::spawn_uninterrupted(&job, work) } else { job.spawn(work) }.unwrap();
+            if is_stuck { __private::spawn_uninterrupted(&job, work) } else { job.spawn(work) }.unwrap();
         }
         pass(&fleet.clock, 5).await;
         fleet.job().pause(None, None).await.unwrap();

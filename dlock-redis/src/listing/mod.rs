@@ -9,7 +9,7 @@ use crate::connection::Connection;
 use crate::protocol::call::{Call, Operation};
 use crate::protocol::reply::read_lock;
 use catalog::Catalog;
-use dlock_core::backend::in_groups;
+use dlock_core::__private::in_groups;
 use dlock_core::{ErrorKind, LockInfo, LockKey, Moment, Result};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};

@@ -10,7 +10,7 @@ use crate::statements::Arg;
 use crate::statements::reply::{Reply, snapshot};
 use crate::statements::swap::Swap;
 use async_trait::async_trait;
-use dlock_core::backend::record::gate::{Entered, Gate, Gates, LONGEST_HOLD, MAX_TAKES, Take, Then, Visit};
+use dlock_core::__private::gate::{Entered, Gate, Gates, LONGEST_HOLD, MAX_TAKES, Take, Then, Visit};
 use dlock_core::backend::record::{Change, Snapshot, SwapOutcome};
 use dlock_core::{Clock, Effect, LockKey, Moment, Result};
 use std::sync::Arc;

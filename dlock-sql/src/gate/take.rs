@@ -8,7 +8,7 @@ use crate::lock_table::LockTable;
 use crate::statements::Arg;
 use crate::statements::columns::Columns;
 use crate::statements::reply::{Row, snapshot};
-use dlock_core::backend::record::gate::{Entered, Take, Visit};
+use dlock_core::__private::gate::{Entered, Take, Visit};
 use dlock_core::{Clock, Effect, Moment, Result};
 use serde_json::{Value, json};
 

@@ -2,9 +2,8 @@
 //! cause a panic.
 #![no_main]
 
-use dlock_core::backend::record::{
-    AcquireKind, ClockReading, Entry, ExpiryTracker, Record, Snapshot, StoreTime, time_to_next_read,
-};
+use dlock_core::__private::{AcquireKind, ExpiryTracker, time_to_next_read};
+use dlock_core::backend::record::{ClockReading, Entry, Record, Snapshot, StoreTime};
 use dlock_core::{HolderId, LockKey, Mode, Moment};
 use libfuzzer_sys::fuzz_target;
 use std::time::Duration;

@@ -1,7 +1,8 @@
 //! [`Client`]: a process that acquires and releases the lock.
 
 use crate::{Fault, Operation, Setup};
-use dlock_core::backend::record::{AcquireKind, Entry, ExpiryTracker, Record};
+use dlock_core::__private::{AcquireKind, ExpiryTracker};
+use dlock_core::backend::record::{Entry, Record};
 use dlock_core::{HolderId, Moment};
 use std::time::Duration;
 

@@ -2,8 +2,9 @@
 
 use crate::world::key;
 use crate::{Answer, Fault, Message, Operation, Setup, World};
-use dlock_core::backend::record::gate::Take;
-use dlock_core::backend::record::{AcquireKind, AcquireOutcome, Record, Snapshot, StoreTime};
+use dlock_core::__private::gate::Take;
+use dlock_core::__private::{AcquireKind, AcquireOutcome};
+use dlock_core::backend::record::{Record, Snapshot, StoreTime};
 
 const ACQUIRE: Operation = Operation::Acquire(AcquireKind::Enqueue);
 

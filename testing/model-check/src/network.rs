@@ -1,7 +1,8 @@
 //! [`Message`]: a request or a reply in flight.
 
-use dlock_core::backend::record::gate::Take;
-use dlock_core::backend::record::{AcquireKind, AcquireOutcome, Holder, Record, StoreTime};
+use dlock_core::__private::gate::Take;
+use dlock_core::__private::{AcquireKind, AcquireOutcome};
+use dlock_core::backend::record::{Holder, Record, StoreTime};
 use dlock_core::{HolderId, Moment};
 
 /// An operation that a client carries out on the record.

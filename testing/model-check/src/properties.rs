@@ -2,7 +2,7 @@
 
 use crate::client::Client;
 use crate::{Setup, Stage, World};
-use dlock_core::backend::record::AcquireKind;
+use dlock_core::__private::AcquireKind;
 use dlock_core::{HolderId, Mode, Moment};
 
 impl World {

@@ -3,9 +3,8 @@
 use crate::clock::reading;
 use crate::world::key;
 use crate::{Answer, Fault, Message, Operation, Setup, Stage, World};
-use dlock_core::backend::record::{
-    AcquireKind, AcquireOutcome, Entry, ExpiryView, Holder, Record, Snapshot, UpdatePlan, plan_update,
-};
+use dlock_core::__private::{AcquireKind, AcquireOutcome, ExpiryView, UpdatePlan, plan_update};
+use dlock_core::backend::record::{Entry, Holder, Record, Snapshot};
 use dlock_core::backend::valid_until;
 use dlock_core::{Mode, Moment};
 use std::time::Duration;

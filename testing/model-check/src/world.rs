@@ -3,7 +3,8 @@
 use crate::clock::{local_time, store_time};
 use crate::network::Version;
 use crate::{Action, Client, Fault, Message, Operation, Setup, Stage};
-use dlock_core::backend::record::{AcquireKind, Record, StoreTime};
+use dlock_core::__private::AcquireKind;
+use dlock_core::backend::record::{Record, StoreTime};
 use dlock_core::{HolderId, LockKey, Moment};
 
 /// The combined state of the store, the network and the clients.

@@ -17,7 +17,6 @@ mod notices;
 mod package;
 mod pages;
 mod readme;
-mod released_api;
 mod servers;
 mod services;
 mod shell;
@@ -61,8 +60,6 @@ enum Task {
     Soak(soak::Soak),
     /// Run the command of an earlier commit beside that of the checkout, on real servers
     Compat(compat::Compat),
-    /// Record the public API of the checkout, so that later commits must keep it
-    ReleasedApi(released_api::ReleasedApi),
     /// Feed random data to all code that parses external input
     Fuzz(fuzz::Fuzz),
     /// Run all checks that need no server: format, width, lints, docs, dependencies, the public API
@@ -122,7 +119,6 @@ fn main() -> ExitCode {
         Task::Faults(options) => faults::faults(&options),
         Task::Soak(options) => soak::soak(&options),
         Task::Compat(options) => compat::compat(&options),
-        Task::ReleasedApi(options) => released_api::released_api(&options),
         Task::Fuzz(options) => fuzz::fuzz(&options),
         Task::Verify { full } => verify::verify(full),
         Task::Text => verify::text(),

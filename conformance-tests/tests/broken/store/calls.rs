@@ -70,7 +70,7 @@ impl RecordStore for Store {
         true
     }
 
-    fn gates(&self) -> Option<&dyn dlock_core::backend::record::gate::Gates<u64>> {
+    fn gates(&self) -> Option<&dyn dlock_core::__private::gate::Gates<u64>> {
         None
     }
 

@@ -5,7 +5,7 @@ use crate::crontab::{CronJob, Options};
 use crate::exit::Failure;
 use crate::text;
 use comfy_table::Table;
-use dlocks::internal::{next_time, utc_offset, zone_name};
+use dlocks::__private::{next_time, utc_offset, zone_name};
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};

@@ -8,7 +8,7 @@ use crate::exit::{Failure, LOST, SIGNAL};
 use crate::supervisor::{Escaped, Leases, Leash, Output, Settings, Step, SupervisedCommand, Termination, why_lost};
 use crate::{messages, text};
 use dlocks::__private::record_result;
-use dlocks::internal::{End, next_time};
+use dlocks::__private::{End, next_time};
 use dlocks::{Held, Job, Locks, LostCause, Moment};
 use std::ffi::{OsStr, OsString};
 use std::sync::{Arc, Once};

@@ -33,7 +33,7 @@ pub(super) fn job(wanted: &Wanted<'_>, plan: &Plan, recording: &Recording, due: 
     }
     job.check()
         .map_err(|error| if error.kind() == ErrorKind::Unsupported { error.into() } else { Failure::usage(error) })?;
-    Ok(dlocks::internal::as_command(job, wanted.outer_holders(), plan.shortest_max_hold()))
+    Ok(dlocks::__private::as_command(job, wanted.outer_holders(), plan.shortest_max_hold()))
 }
 
 /// Breaks with the exit status if the command must not run. The library warns about each skip that looks wrong.
@@ -81,7 +81,7 @@ pub(super) async fn record(
     signals: &mut Signals,
 ) -> Result<bool, Failure> {
     if !has_started {
-        dlocks::internal::not_started(&mut job);
+        dlocks::__private::not_started(&mut job);
     }
     let key = job.name().to_owned();
     let outcome = match outcome {
@@ -98,7 +98,7 @@ pub(super) async fn record(
     let record = async {
         match outcome.status {
             _ if outcome.was_told_to_end => job.cancel().await,
-            0 if outcome.has_ended_leftovers => dlocks::internal::succeed_with(job, LEFTOVERS).await,
+            0 if outcome.has_ended_leftovers => dlocks::__private::succeed_with(job, LEFTOVERS).await,
             0 => job.succeed().await,
             status => job.fail(&format!("exit status {status}")).await,
         }

@@ -85,7 +85,7 @@ async fn take_keys(
     let (guards, job, usual) = match job {
         Some((job, recording)) => match history::begin(&job, &wanted, plan, recording).await? {
             Continue(mut job) => {
-                let (guard, usual) = dlocks::internal::take_lock(&mut job).unzip();
+                let (guard, usual) = dlocks::__private::take_lock(&mut job).unzip();
                 (Vec::from_iter(guard), Some(job), usual.flatten())
             }
             Break(status) => return Ok(Break(status)),

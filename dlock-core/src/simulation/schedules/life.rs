@@ -4,8 +4,8 @@
 
 use super::model::{Kind, Model, Outcome, Retry, Start};
 use super::times::{DAY, FIRST_DAY, MINUTE, SCHEDULES, Times};
-use crate::internal::{self, End};
 use crate::jobs::crontab::{LineOptions, crontab_line};
+use crate::jobs::internal::{self, End};
 use crate::memory::Memory;
 use crate::simulation::chance::{below, one_in, pick, with_seed};
 use crate::simulation::seeds::{seeds, variable};

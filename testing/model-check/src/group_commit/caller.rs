@@ -1,7 +1,8 @@
 //! [`Caller`]: one acquisition, which uses the writer as a backend's caller does (rules R3 and R4).
 
+use dlock_core::__private::{AcquireKind, AcquireOutcome};
 use dlock_core::__private::{Cause, Committed, Edit, Failure};
-use dlock_core::backend::record::{AcquireKind, AcquireOutcome, Entry};
+use dlock_core::backend::record::Entry;
 use dlock_core::{Effect, HolderId, Mode, Moment};
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

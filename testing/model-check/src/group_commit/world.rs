@@ -5,7 +5,8 @@ use super::{Fault, Setup};
 use crate::clock::{local_time, store_time};
 use crate::world::key;
 use dlock_core::__private::{Environment, Step, StoreCall, StoreReply, Submission, Writer};
-use dlock_core::backend::record::{ExpiryView, Record, Snapshot, StoreNow};
+use dlock_core::__private::{ExpiryView, StoreNow};
+use dlock_core::backend::record::{Record, Snapshot};
 use dlock_core::{Effect, Mode, Moment};
 use std::time::Duration;
 
