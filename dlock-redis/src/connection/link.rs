@@ -87,7 +87,7 @@ impl Link {
         if let Some(risk) = memory.and_then(|memory| memory.eviction_risk())
             && !context.has_warned_of_eviction.swap(true, Ordering::Relaxed)
         {
-            tracing::warn!(target: "dlock_redis::link", error = %risk, "the Redis server may evict locks");
+            tracing::warn!(error = %risk, "the Redis server may evict locks");
         }
         let opened_at = context.clock.now();
         heartbeat.record_reply(opened_at);

@@ -36,7 +36,6 @@ pub(crate) fn repeat_after(
         return Err(error);
     }
     tracing::warn!(
-        target: "dlock_redis::subscription",
         error = %error.chain(),
         "the Redis server refuses SUBSCRIBE; waiters poll until it accepts it"
     );

@@ -19,7 +19,7 @@ pub(crate) async fn publish_unsent(link: &Link, reply: Value) -> Value {
     }
     // A waiter without a notification asks again by itself (rule D4).
     if let Err(error) = Box::pin(pipeline.exec_async(&mut link.connection())).await {
-        tracing::debug!(target: "dlock_redis::unsent", %error, "could not notify a waiter");
+        tracing::debug!(%error, "could not notify a waiter");
     }
     own.clone()
 }

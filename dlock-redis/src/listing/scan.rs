@@ -245,11 +245,7 @@ fn advise_prefix(link: &Link) {
         let advice = "without CLIENT NO-TOUCH (Redis 7.2), a listing delays the eviction of those that could be \
                       locks; give the locks a prefix, as in ?prefix=locks, but note that clients without it then use \
                       other locks";
-        tracing::warn!(
-            target: "dlock_redis::scan",
-            error = advice,
-            "the Redis server has other programs' keys among the locks"
-        );
+        tracing::warn!(error = advice, "the Redis server has other programs' keys among the locks");
     }
 }
 

@@ -117,9 +117,7 @@ impl ListenTask {
             }
             let room = self.table.connections.run_errand(ROOM, Moment::MAX).await;
             // A user may lack the right to ask.
-            let room = room.inspect_err(
-                |cause| tracing::info!(target: "dlock_sql::listen", %cause, "could not count the free connections"),
-            );
+            let room = room.inspect_err(|cause| tracing::info!(%cause, "could not count the free connections"));
             let is_full = room.is_ok_and(|room| room.number <= Some(0));
             if !is_full && let Some(listener) = self.test(self.table.connections.op_timeout).await {
                 self.set_listening(true);
@@ -128,7 +126,6 @@ impl ListenTask {
                 pause = POLL_INTERVAL;
             } else {
                 tracing::info!(
-                    target: "dlock_sql::listen",
                     is_full,
                     "waiters poll every {POLL_INTERVAL:?} for now, because the client can't listen"
                 );
@@ -196,10 +193,7 @@ impl ListenTask {
                     self.table.notifier.notify(&HolderId::from_store(notification.payload()))
                 }
                 Some(Ok(None) | Err(_)) => {
-                    return tracing::debug!(
-                        target: "dlock_sql::listen",
-                        "the connection that receives notifications was lost"
-                    );
+                    return tracing::debug!("the connection that receives notifications was lost");
                 }
                 None if !self.is_needed() => return,
                 None => look_at = self.clock.now() + SPARE,

@@ -48,7 +48,7 @@ impl Login {
             match Target::of(&self.url, &environment) {
                 Ok(target) => pool.set_connect_options(DB::connect_options(&target)),
                 Err(error) => {
-                    tracing::warn!(target: "dlock_sql::login", %error, "keeping the earlier password and certificates")
+                    tracing::warn!(%error, "keeping the earlier password and certificates")
                 }
             }
             *stamps = current;

@@ -163,7 +163,7 @@ fn address(url: &StoreUrl, variables: Variables<'_>) -> Result<(String, u16)> {
         (None, Some(port)) => {
             if port != Ok(default) {
                 let error = "PGPORT is ignored, because the URL names a host; write the port into the URL";
-                tracing::warn!(target: "dlock_sql::target", error, "connecting to port {default}");
+                tracing::warn!(error, "connecting to port {default}");
             }
             default
         }

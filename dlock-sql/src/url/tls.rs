@@ -138,7 +138,7 @@ fn check_driver(mode: Mode) -> Result<()> {
         if mode > Mode::Prefer {
             return Err(Error::invalid_config(ERROR));
         }
-        tracing::warn!(target: "dlock_sql::tls", error = ERROR, "connecting to the database without TLS");
+        tracing::warn!(error = ERROR, "connecting to the database without TLS");
     } else if mode == Mode::VerifyCa
         && let Ok(provider) = crypto_provider()
     {

@@ -221,7 +221,6 @@ impl Shared {
                 }
                 Err(error) => {
                     tracing::debug!(
-                        target: "dlock_redis::sentinel",
                         error = %error.chain(),
                         %address,
                         "a Sentinel does not name the primary"

@@ -125,7 +125,6 @@ impl Reports {
             self.sentinels.iter().filter(|one| one.is_stranger).for_each(warn_of_stranger);
             if let Some(silent) = self.unconfirmed_by() {
                 tracing::warn!(
-                    target: "dlock_redis::sentinel::reports",
                     silent,
                     "the Sentinels that answer don't know the URL's silent ones, and may be of another \
                      deployment; check the URL's hosts"
@@ -159,10 +158,7 @@ impl Reports {
             && let Some((successor, count)) = self.most_named()
             && 2 * count > self.named
         {
-            tracing::warn!(
-                target: "dlock_redis::sentinel::reports",
-                "all Sentinels and the primary were replaced, so the locks are now in another Redis"
-            );
+            tracing::warn!("all Sentinels and the primary were replaced, so the locks are now in another Redis");
             self.own = Some(successor);
         }
         self.decide();
@@ -325,7 +321,6 @@ impl Reports {
 
 fn warn_of_stranger(Sentinel { address, .. }: &Sentinel) {
     tracing::warn!(
-        target: "dlock_redis::sentinel::reports",
         %address,
         "a Sentinel belongs to another deployment, so the client ignores it; check the URL's hosts"
     );
