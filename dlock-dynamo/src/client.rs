@@ -127,7 +127,7 @@ fn standard_credentials(_: &str) -> Result<CredentialCache<Credentials>> {
         Error::new(
             ErrorKind::Unauthorized,
             "there are no AWS credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or build with the feature \
-             aws-config for profiles, SSO, containers and instances",
+             aws-credentials for profiles, SSO, containers and instances",
         )
     })?;
     let credentials = Credentials::new(key, secret, variable("AWS_SESSION_TOKEN"), None, "environment");

@@ -40,7 +40,7 @@ const OF_CODE: &[Check] = &[
     ("TLS libraries", check_tls_libraries),
     ("licences", || deny(&["check", "bans", "licenses", "sources"])),
     ("advisories", check_advisories),
-    ("lints and the released API", lint),
+    ("lints", lint),
     ("generated tables", || readme(true)),
 ];
 
@@ -99,7 +99,7 @@ fn check_features() -> TaskResult {
     // compiles them only once. `cargo xtask minimum-rust` compiles each store separately.
     let stores = published()?.into_iter().map(|package| package.name).filter(|name| name.starts_with("dlock-"));
     let packages: Vec<_> = stores.flat_map(|name| ["--package".to_owned(), name]).collect();
-    for feature in drivers().into_keys().chain(["", "s3", "metrics"]) {
+    for feature in drivers().into_keys().chain(["", "gcs", "metrics"]) {
         // Always enable the default storage providers of `dlock-object`. If no provider is enabled, clippy warns that
         // their shared code is unused.
         let features = format!("dlock-object/default,{feature}");
