@@ -4,6 +4,7 @@ mod clean;
 pub(crate) mod display;
 pub(crate) mod hints;
 pub(crate) mod parse;
+pub(crate) mod risks;
 pub(crate) mod spelling;
 pub(crate) mod table;
 pub(crate) mod two_stores;

@@ -1,0 +1,92 @@
+//! [`Risk`]: the protections against a second holder that a user can turn off.
+
+use super::table::Parameter;
+use crate::{Error, Result, StoreUrl};
+
+const NAME: &str = "allow_two_holders";
+/// Applies to URLs without the parameter, so that clients which reject the parameter can share a URL.
+const VARIABLE: &str = "DLOCK_ALLOW_TWO_HOLDERS";
+
+/// An event that can give a lock two holders, unless the client waits or refuses the store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Risk {
+    /// A server starts again without its data.
+    Restart,
+    /// A server evicts any key when its memory is full.
+    Eviction,
+    /// A replica that lacks the newest writes becomes the primary.
+    Failover,
+    /// Clients use different copies of a table that is only eventually consistent.
+    Regions,
+}
+
+impl Risk {
+    const ALL: [Self; 4] = [Self::Restart, Self::Eviction, Self::Failover, Self::Regions];
+
+    /// The parameter, for the table of a store that has such a protection. `help` names the store's values.
+    pub const fn parameter(help: &'static str) -> Parameter {
+        Parameter::setting(NAME, help).default("`DLOCK_ALLOW_TWO_HOLDERS`, or none")
+    }
+
+    /// Whether the URL, or else the environment, turns off the protection against this event.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the list has an unknown word.
+    pub fn accepted_by(self, url: &StoreUrl) -> Result<bool> {
+        let accepted = match (url.param(NAME), std::env::var_os(VARIABLE)) {
+            (Some(list), _) => parse(list).map_err(|advice| url.bad_param(NAME, advice))?,
+            (None, Some(list)) => parse(&list.to_string_lossy())
+                .map_err(|advice| Error::invalid_config(format!("the variable {VARIABLE} is wrong: {advice}")))?,
+            (None, None) => Vec::new(),
+        };
+        Ok(accepted.contains(&self))
+    }
+
+    /// What a user writes to accept this risk, for the end of a message.
+    pub fn setting(self) -> String {
+        format!("{NAME}={}", self.word())
+    }
+
+    fn word(self) -> &'static str {
+        match self {
+            Self::Restart => "restart",
+            Self::Eviction => "eviction",
+            Self::Failover => "failover",
+            Self::Regions => "regions",
+        }
+    }
+}
+
+/// Every store accepts all words, because one variable serves all stores of a program.
+fn parse(list: &str) -> Result<Vec<Risk>, &'static str> {
+    let words = list.split([',', '"', '\'']).flat_map(str::split_whitespace);
+    words
+        .map(|word| Risk::ALL.into_iter().find(|risk| risk.word().eq_ignore_ascii_case(word)))
+        .collect::<Option<_>>()
+        .ok_or("write restart, eviction, failover or regions, with commas between several of them")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn accepted(query: &str) -> Result<Vec<Risk>> {
+        let url: StoreUrl = format!("redis://host?{query}").parse()?;
+        let each = Risk::ALL.into_iter().map(|risk| Ok(risk.accepted_by(&url)?.then_some(risk)));
+        each.filter_map(Result::transpose).collect()
+    }
+
+    #[test]
+    fn only_the_listed_risks_are_accepted() {
+        assert_eq!(accepted("allow_two_holders=").unwrap(), []);
+        assert_eq!(accepted(&Risk::Regions.setting()).unwrap(), [Risk::Regions]);
+        assert_eq!(accepted("allow_two_holders=Failover,%20restart,").unwrap(), [Risk::Restart, Risk::Failover]);
+        assert_eq!(parse("\"eviction\"\r\n").unwrap(), [Risk::Eviction]);
+    }
+
+    #[test]
+    fn an_unknown_word_is_refused_with_the_known_ones() {
+        let message = accepted("allow_two_holders=true").unwrap_err().to_string();
+        assert!(message.contains("allow_two_holders") && message.contains("restart, eviction"), "{message}");
+    }
+}
