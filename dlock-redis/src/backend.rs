@@ -292,10 +292,6 @@ impl LockBackend for RedisBackend {
     fn liveness_fd(&self) -> Option<std::os::fd::OwnedFd> {
         None
     }
-
-    fn _is_crowded(&self, _: &LockKey) -> bool {
-        false
-    }
 }
 
 #[cfg(test)]

@@ -129,8 +129,4 @@ impl LockBackend for WithoutQueue {
     fn liveness_fd(&self) -> Option<std::os::fd::OwnedFd> {
         self.0.liveness_fd()
     }
-
-    fn _is_crowded(&self, key: &LockKey) -> bool {
-        self.0._is_crowded(key)
-    }
 }

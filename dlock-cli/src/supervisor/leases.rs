@@ -1,6 +1,7 @@
 //! [`Leases`]: the locks under which a command runs, seen as one.
 
 use super::Settings;
+use dlocks::__private::is_losing_races;
 use dlocks::{Clock, Held, LockKey, Locks, LostCause, Moment};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -63,7 +64,7 @@ impl Leases {
 
 /// Describes the cause of a loss. A command is stopped before its lease expires, so the library may not have warned.
 pub(crate) fn why_lost(locks: &Locks, key: &LockKey, cause: LostCause) -> String {
-    if cause == LostCause::Expired && locks.backend()._is_crowded(key) {
+    if cause == LostCause::Expired && is_losing_races(locks, key) {
         return format!("{cause}, because other clients kept changing the lock");
     }
     cause.to_string()

@@ -2,6 +2,7 @@
 
 pub(crate) mod acquire;
 pub(crate) mod body;
+pub(crate) mod crowded;
 pub(crate) mod guard;
 pub(crate) mod lock;
 pub(crate) mod locks;

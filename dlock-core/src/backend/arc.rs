@@ -66,10 +66,6 @@ impl LockBackend for Arc<dyn LockBackend> {
         (**self).notes()
     }
 
-    fn _is_crowded(&self, key: &LockKey) -> bool {
-        (**self)._is_crowded(key)
-    }
-
     #[cfg(unix)]
     fn liveness_fd(&self) -> Option<std::os::fd::OwnedFd> {
         (**self).liveness_fd()

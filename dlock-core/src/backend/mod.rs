@@ -312,13 +312,6 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     fn liveness_fd(&self) -> Option<std::os::fd::OwnedFd> {
         None
     }
-
-    /// Whether the store responds, but this client's writes for `key` are losing against those of other clients. The
-    /// result only chooses the message of a call that has run out of time. Only dlock's own backends implement this.
-    #[doc(hidden)]
-    fn _is_crowded(&self, _key: &LockKey) -> bool {
-        false
-    }
 }
 
 /// The result of an attempt to acquire a lock.

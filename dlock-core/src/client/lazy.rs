@@ -138,10 +138,6 @@ impl LockBackend for LazyBackend {
         }
     }
 
-    fn _is_crowded(&self, key: &LockKey) -> bool {
-        self.0.backend.get().is_some_and(|backend| backend._is_crowded(key))
-    }
-
     #[cfg(unix)]
     fn liveness_fd(&self) -> Option<std::os::fd::OwnedFd> {
         self.0.backend.get()?.liveness_fd()

@@ -176,10 +176,6 @@ impl LockBackend for MovingBackend {
         self.0.close().await
     }
 
-    fn _is_crowded(&self, key: &LockKey) -> bool {
-        self.0.old.backend._is_crowded(key) || self.0.new.backend._is_crowded(key)
-    }
-
     #[cfg(unix)]
     fn liveness_fd(&self) -> Option<std::os::fd::OwnedFd> {
         self.0.old.backend.liveness_fd().or_else(|| self.0.new.backend.liveness_fd())

@@ -114,7 +114,6 @@ impl Half {
                 }
                 Err(error) if error.kind() == ErrorKind::LeaseLost => return deadline.mark_gone(clock.now()),
                 Err(error) => {
-                    let error = error.or_crowded(self.side.backend._is_crowded(key));
                     if self.side.outage_log.count_failure("renewal", &error, clock.now()) {
                         tracing::warn!(key = %key, error = %error.chain(), "could not renew the lock; trying again");
                     }

@@ -155,10 +155,6 @@ impl LockBackend for OffsetBackend {
         self.inner.close().await
     }
 
-    fn _is_crowded(&self, key: &LockKey) -> bool {
-        self.inner._is_crowded(key)
-    }
-
     #[cfg(unix)]
     fn liveness_fd(&self) -> Option<std::os::fd::OwnedFd> {
         self.inner.liveness_fd()

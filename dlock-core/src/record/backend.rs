@@ -186,10 +186,6 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
         self.0.store.close().await
     }
 
-    fn _is_crowded(&self, key: &LockKey) -> bool {
-        self.0.is_crowded(key)
-    }
-
     #[cfg(unix)]
     fn liveness_fd(&self) -> Option<std::os::fd::OwnedFd> {
         self.0.store.liveness_fd()

@@ -64,12 +64,6 @@ impl<S: RecordStore> RecordUpdater<S> {
         record
     }
 
-    /// See [`CachedRecord::is_crowded`].
-    pub(super) fn is_crowded(&self, key: &LockKey) -> bool {
-        let record = locked(&self.cache).peek(key).cloned();
-        record.is_some_and(|record| record.is_crowded(self.clock.now()))
-    }
-
     pub(super) fn observe(&self, reading: Option<&ClockReading>) {
         reading.inspect(|reading| locked(&self.expiry).observe(reading));
     }

@@ -373,10 +373,6 @@ impl<S: SessionStore> LockBackend for SessionBackend<S> {
     fn liveness_fd(&self) -> Option<std::os::fd::OwnedFd> {
         None
     }
-
-    fn _is_crowded(&self, _: &LockKey) -> bool {
-        false
-    }
 }
 
 impl<S: SessionStore> Clone for SessionBackend<S> {

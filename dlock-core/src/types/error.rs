@@ -148,7 +148,9 @@ impl Error {
 
     /// The error of a call whose writes have all lost against those of other clients. `kind` is `TimedOut` for a wait.
     pub(crate) fn crowded(kind: ErrorKind) -> Self {
-        Self::new(kind, "").assumed().or_crowded(true)
+        let mut error = Self::new(kind, crowded_message(kind));
+        error.0.blame = Blame::OtherWriters;
+        error
     }
 
     /// Records that the call has run out of time, and that the message only names the usual cause.
@@ -161,12 +163,7 @@ impl Error {
     /// caller reacts as it would otherwise.
     pub(crate) fn or_crowded(mut self, is_crowded: bool) -> Self {
         if is_crowded && self.0.blame == Blame::Assumed {
-            let until = match self.kind() {
-                ErrorKind::TimedOut => " until the wait timeout expired",
-                _ => ", so every write of this client lost the race",
-            };
-            let remedy = "run nearer to the store, or spread the calls over several keys";
-            self.0.message = format!("other clients kept changing the lock{until}; {remedy}").into();
+            self.0.message = crowded_message(self.kind()).into();
             self.0.blame = Blame::OtherWriters;
             self.0.source = None;
         }
@@ -403,6 +400,15 @@ impl Error {
     pub fn lost_cause(&self) -> Option<LostCause> {
         self.0.lost
     }
+}
+
+fn crowded_message(kind: ErrorKind) -> String {
+    let until = match kind {
+        ErrorKind::TimedOut => " until the wait timeout expired",
+        _ => ", so every write of this client lost the race",
+    };
+    let remedy = "run nearer to the store, or spread the calls over several keys";
+    format!("other clients kept changing the lock{until}; {remedy}")
 }
 
 /// Whether a call has failed because the writes of other clients have won every race.

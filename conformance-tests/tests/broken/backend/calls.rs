@@ -300,8 +300,4 @@ impl LockBackend for Backend {
     fn liveness_fd(&self) -> Option<std::os::fd::OwnedFd> {
         self.inner.liveness_fd()
     }
-
-    fn _is_crowded(&self, key: &LockKey) -> bool {
-        self.inner._is_crowded(key)
-    }
 }
