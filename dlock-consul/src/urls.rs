@@ -4,6 +4,10 @@ use dlock_core::backend::{Parameter, PathKind, Property, StoreTable};
 
 pub(crate) static TABLE: StoreTable = StoreTable::new("consul", &["consul", "consuls"], PathKind::Folder)
     .examples(&[("Consul", "consul://host:8500")])
+    .move_permissions(
+        "grant read on key_prefix \"dlock/dlock-move=2f\" (with your root path), and write for `dlock move`",
+        "grant write on key_prefix \"dlock/dlock-move=2f\" (with your root path)",
+    )
     .ports(&[("consul", 8500)])
     .properties(&[Property::HostList])
     .advice(advice)

@@ -4,6 +4,10 @@ use dlock_core::backend::{Parameter, PathKind, Property, StoreTable};
 
 pub(crate) static TABLE: StoreTable = StoreTable::new("etcd", &["etcd", "etcds"], PathKind::Folder)
     .examples(&[("etcd", "etcd://host:2379")])
+    .move_permissions(
+        "grant read on dlock/dlock-move%2F (with your root path), and readwrite for `dlock move`",
+        "grant readwrite on dlock/dlock-move%2F (with your root path)",
+    )
     .ports(&[("etcd", crate::config::PORT)])
     .properties(&[Property::HostList, Property::KeepsDoubledSlash])
     .advice(advice)

@@ -29,11 +29,14 @@ const SCHEMES_WITH_TLS: usize = 4;
 const BUILT_SCHEMES: &[&str] =
     if cfg!(feature = "tls-no-provider") { SCHEMES } else { SCHEMES.split_at(SCHEMES.len() - SCHEMES_WITH_TLS).0 };
 
+const MOVE_PATTERNS: &str = "add the patterns ~dlock-move/* ~{dlock-move/* to the user";
+
 static TABLE: StoreTable = StoreTable::new("redis", BUILT_SCHEMES, PathKind::Number)
     .examples(&[("Redis", "redis://host:6379")])
     .scheme_aliases(&[("valkey", "redis"), ("valkeys", "rediss")])
     .ports(&[("redis", PORT), ("rediss", 6380)])
     .advice(advice)
+    .move_permissions(MOVE_PATTERNS, MOVE_PATTERNS)
     .parameters(&[
         Parameter::setting("db", "The number of the database, if it is not in the path.")
             .default("`0`")

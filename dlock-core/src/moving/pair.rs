@@ -5,7 +5,8 @@ use super::switches::{Mark, Switches};
 use crate::flow::outage_log::OutageLog;
 use crate::types::location::Location;
 use crate::types::note::MOVE_KEYS;
-use crate::{Clock, Effect, Error, HolderInfo, LockBackend, LockInfo, LockKey, Moment, Result};
+use crate::url::table::StoreTable;
+use crate::{Clock, Effect, Error, HolderInfo, LockBackend, LockInfo, LockKey, Moment, Result, StoreUrl};
 use futures_util::TryFutureExt;
 use futures_util::future::join;
 use std::fmt;
@@ -61,6 +62,7 @@ pub(super) struct Side {
     pub(super) backend: Arc<dyn LockBackend>,
     role: &'static str,
     location: Location,
+    table: Option<&'static StoreTable>,
     pub(super) outage_log: Arc<OutageLog>,
 }
 
@@ -72,15 +74,15 @@ impl fmt::Debug for Side {
 
 impl Side {
     pub(super) fn old(backend: Arc<dyn LockBackend>) -> Self {
-        Self { backend, role: "old", location: Location::Unknown, outage_log: Arc::default() }
+        Self { backend, role: "old", location: Location::Unknown, table: None, outage_log: Arc::default() }
     }
 
     pub(super) fn new(backend: Arc<dyn LockBackend>) -> Self {
-        Self { backend, role: "new", location: Location::Unknown, outage_log: Arc::default() }
+        Self { backend, role: "new", location: Location::Unknown, table: None, outage_log: Arc::default() }
     }
 
-    pub(super) fn at(self, location: Location) -> Self {
-        Self { location, ..self }
+    pub(super) fn at(self, url: &StoreUrl, location: Location) -> Self {
+        Self { location, table: url.spelling.table, ..self }
     }
 
     /// Names this store in an error.
@@ -107,7 +109,7 @@ impl Side {
         access: Access,
         request: impl Future<Output = Result<T>>,
     ) -> impl Future<Output = Result<T>> {
-        request.map_err(move |error| explain(error, self.backend.name(), access))
+        request.map_err(move |error| explain(error, self.table, access))
     }
 }
 

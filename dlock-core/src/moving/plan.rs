@@ -296,7 +296,7 @@ impl MovingBackend {
 async fn connect_sides(registry: &Registry, [old, new]: &[StoreUrl; 2]) -> Result<[Side; 2]> {
     let [at_old, at_new] = [old, new].map(|url| registry.location_of(url));
     match join(registry.connect_store(old), registry.connect_store(new)).await {
-        (Ok(old), Ok(new)) => Ok([Side::old(old).at(at_old), Side::new(new).at(at_new)]),
+        (Ok(from), Ok(to)) => Ok([Side::old(from).at(old, at_old), Side::new(to).at(new, at_new)]),
         (Err(error), _) => Err(error.in_store("old")),
         (_, Err(error)) => Err(error.in_store("new")),
     }

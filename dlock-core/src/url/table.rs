@@ -19,6 +19,7 @@ pub struct StoreTable {
     pub(crate) ports: &'static [(&'static str, u16)],
     pub(crate) properties: &'static [Property],
     pub(crate) advice: fn(&str) -> Option<&'static str>,
+    pub(crate) move_permissions: Option<[&'static str; 2]>,
 }
 
 /// What the path of a URL names.
@@ -69,6 +70,7 @@ impl StoreTable {
             ports: &[],
             properties: &[],
             advice,
+            move_permissions: None,
         }
     }
 
@@ -101,6 +103,12 @@ impl StoreTable {
     /// write instead.
     pub const fn advice(self, advice: fn(&str) -> Option<&'static str>) -> Self {
         Self { advice, ..self }
+    }
+
+    /// Says how to let a user `read` and `write` the keys under `dlock-move/`, if the store spells them in its own way.
+    /// An error ends with one of these texts if the store refuses such a key.
+    pub const fn move_permissions(self, read: &'static str, write: &'static str) -> Self {
+        Self { move_permissions: Some([read, write]), ..self }
     }
 
     /// The store's own name for a scheme.
