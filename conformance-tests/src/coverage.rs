@@ -1,7 +1,7 @@
 //! What a run has not checked.
 
-use crate::unchecked::Gap;
-use crate::{CaseResult, Outcome, cases};
+use crate::unchecked::{Gap, Reasons};
+use crate::{CaseResult, cases};
 use std::collections::BTreeMap;
 
 /// The methods of the backend traits for which the suite has no case. None of them grants a lock.
@@ -9,22 +9,16 @@ const WITHOUT_CASE: [&str; 2] = ["diagnose", "liveness_fd"];
 /// The most columns of a line.
 const WIDTH: usize = 120;
 
-/// The cases that have not run, by their names.
-pub(crate) type Skipped = BTreeMap<&'static str, (Gap, String)>;
+/// The cases that have no full result, by their names.
+pub(crate) type Ignored = BTreeMap<&'static str, Reasons>;
 
 /// Gives each reason for an ignored case once, with the number of its cases. Says what the harness lacks.
-pub(crate) fn describe(results: &[CaseResult], skipped: &Skipped) -> String {
-    let mut gaps = BTreeMap::new();
+pub(crate) fn describe(results: &[CaseResult], ignored: &Ignored) -> String {
+    let gaps: BTreeMap<_, _> = ignored.iter().map(|(case, reasons)| (*case, reasons.gap)).collect();
     let mut reasons: BTreeMap<(Gap, &str), usize> = BTreeMap::new();
-    for (case, (gap, why)) in skipped {
-        gaps.insert(*case, *gap);
-        *reasons.entry((*gap, why)).or_default() += 1;
-    }
-    for result in results {
-        let Outcome::Ignored(text) = &result.outcome else { continue };
-        for (gap, why) in Gap::all_of(text) {
-            gaps.insert(result.case, gap);
-            *reasons.entry((gap, why)).or_default() += 1;
+    for Reasons { gap, texts, .. } in ignored.values() {
+        for why in texts {
+            *reasons.entry((*gap, why)).or_default() += 1;
         }
     }
     let mut text = String::new();
@@ -45,17 +39,8 @@ pub(crate) fn describe(results: &[CaseResult], skipped: &Skipped) -> String {
 
 /// Breaks a text into lines of at most [`WIDTH`] columns, and indents all but the first.
 fn wrapped(text: &str) -> String {
-    let mut words = text.split_whitespace();
-    let mut lines = String::new();
-    let mut line = words.next().unwrap_or_default().to_owned();
-    for word in words {
-        if line.chars().count() + 1 + word.chars().count() > WIDTH {
-            lines += &format!("{line}\n");
-            line = "   ".to_owned();
-        }
-        line += &format!(" {word}");
-    }
-    format!("{lines}{line}\n")
+    let options = textwrap::Options::new(WIDTH).subsequent_indent("    ").break_words(false);
+    textwrap::fill(text, options.word_splitter(textwrap::WordSplitter::NoHyphenation)) + "\n"
 }
 
 /// Returns the methods none of whose cases has a result, except those that the backend lacks.

@@ -9,7 +9,7 @@ use crate::runner::is_set;
 use crate::schedule::Turn;
 use crate::starvation::Starvation;
 use crate::step::Step;
-use crate::unchecked::{End, Gap, Notes};
+use crate::unchecked::{End, Gap, Notes, Reasons};
 use crate::{Case, CaseResult, Harness, Outcome};
 use dlock_core::backend::{Cancel, Capabilities};
 use futures_util::StreamExt;
@@ -56,12 +56,13 @@ struct Try {
 }
 
 impl Try {
-    fn outcome(self, case: &Case) -> Outcome {
+    /// Returns why the case has no full result, or the text of its failure.
+    fn end(self, case: &Case) -> Result<Option<Reasons>, String> {
         match self.ended {
-            Ok(Some((gap, why))) => Outcome::Ignored(format!("{}{why}", gap.prefix())),
-            Ok(None) => self.notes.outcome(End::Reached),
-            Err(Failure::Stopped) => self.notes.outcome(End::Stopped),
-            Err(why) => Outcome::Failed(explanation::of_case(case, &why, self.notes.failed_call(), self.starvation)),
+            Ok(Some((gap, why))) => Ok(Some(Reasons::one(gap, why))),
+            Ok(None) => Ok(self.notes.reasons(End::Reached)),
+            Err(Failure::Stopped) => Ok(self.notes.reasons(End::Stopped)),
+            Err(why) => Err(explanation::of_case(case, &why, self.notes.failed_call(), self.starvation)),
         }
     }
 }
@@ -108,11 +109,19 @@ impl Execution {
     /// Runs a case. If a time limit runs out while the machine is starved, runs the case once more, alone.
     ///
     /// A caller without a turn must keep other cases away from the store.
-    pub(crate) fn test(&self, case: &Case, turn: Option<Turn>) -> CaseResult {
+    pub(crate) fn test(&self, case: &Case, turn: Option<Turn>) -> (CaseResult, Option<Reasons>) {
         let start = Instant::now();
-        let result = |outcome| CaseResult { case: case.name, outcome, took: start.elapsed() };
+        let (outcome, reasons) = match self.end_of(case, turn) {
+            Ok(None) => (Outcome::Passed, None),
+            Ok(Some(reasons)) => (reasons.outcome(), Some(reasons)),
+            Err(why) => (Outcome::Failed(why), None),
+        };
+        (CaseResult { case: case.name, outcome, took: start.elapsed() }, reasons)
+    }
+
+    fn end_of(&self, case: &Case, turn: Option<Turn>) -> Result<Option<Reasons>, String> {
         if self.hangs.load(Ordering::Relaxed) >= MOST_HANGS {
-            return result(Outcome::Ignored(format!("{}earlier cases did not end", Gap::NotChecked.prefix())));
+            return Ok(Some(Reasons::one(Gap::NotChecked, "earlier cases did not end")));
         }
         let mut tried = self.try_once(case);
         if let Err(why) = &tried.ended
@@ -123,7 +132,7 @@ impl Execution {
             let _alone = turn.map(Turn::alone);
             // Other cases may have failed twice during the wait for the turn.
             if self.is_needless(case) {
-                return result(Outcome::Ignored(NEEDLESS.to_owned()));
+                return Ok(Some(Reasons::one(Gap::NotApplicable, NEEDLESS)));
             }
             if self.may_repeat() {
                 report_repetition(case, why, tried.starvation);
@@ -134,11 +143,11 @@ impl Execution {
         if let Err(Failure::Hangs(_)) = tried.ended {
             self.hangs.fetch_add(1, Ordering::Relaxed);
         }
-        let outcome = tried.outcome(case);
-        if self.fails_fast && matches!(outcome, Outcome::Failed(_)) {
+        let end = tried.end(case);
+        if self.fails_fast && end.is_err() {
             self.last_needed.send_modify(|last| *last = rank(case.name).min(*last));
         }
-        result(outcome)
+        end
     }
 
     /// Whether the run fails fast, and a more basic case has failed.
@@ -280,7 +289,7 @@ mod tests {
     fn test<const PERCENT: u8>(run: fn(CaseContext) -> LocalBoxFuture<'static, ()>) -> (Outcome, u32) {
         let execution = Execution { measure: waits::<PERCENT>, ..Execution::new(Arc::new(Empty), Cancel::new()) };
         let case = Case { name: "own::case", requirements: &[], flags: &[], own_steps: &[], run };
-        (execution.test(&case, Some(Turn::wait(&case))).outcome, execution.started.into_inner())
+        (execution.test(&case, Some(Turn::wait(&case))).0.outcome, execution.started.into_inner())
     }
 
     fn late_at_first(context: CaseContext) -> LocalBoxFuture<'static, ()> {

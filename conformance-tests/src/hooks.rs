@@ -9,6 +9,7 @@ use crate::case::Requirement;
 use crate::context::{CaseContext, Must, OrFail, PATIENCE, answered, now, retry};
 use crate::unchecked::{Gap, does_not_apply, not_checked, stop};
 use crate::{Fault, Proxy};
+use dlock_core::__private::Engine;
 use dlock_core::backend::record::{Change, Record, SwapOutcome};
 use dlock_core::{ErrorKind, LockKey};
 use std::time::Duration;
@@ -83,15 +84,14 @@ impl CaseContext {
         met.or_leave_out(check).is_some()
     }
 
-    /// Whether the backend is built on this type of dlock-core. `LockBackend` hides the type, and a backend from
-    /// scratch can have the same capabilities. Only `Debug` shows the difference.
-    async fn is_built_on(&self, backend: &str) -> bool {
-        format!("{:?}", self.client().await).contains(backend)
+    /// A backend from scratch can have the same capabilities as one that is built on an engine.
+    async fn is_built_on(&self, engine: Engine) -> bool {
+        Engine::of(&*self.client().await) == Some(engine)
     }
 
     async fn has_records(&self) -> bool {
         self.offers(Fault::RecordStore)
-            || !self.rules_out(Fault::RecordStore) && self.is_built_on("RecordBackend").await
+            || !self.rules_out(Fault::RecordStore) && self.is_built_on(Engine::Records).await
     }
 
     /// Ends the case unless the harness offers a record store.
@@ -147,7 +147,7 @@ impl CaseContext {
     pub(crate) async fn session_store(&self, proxy: Option<&Proxy>, op_timeout: Duration) -> Optional<AnySessionStore> {
         match retry("Harness::session_store", async || self.harness.session_store(proxy, op_timeout).await).await {
             Some(store) => Optional(Ok(store)),
-            None if !self.is_built_on("SessionBackend").await => Optional::impossible("no session store"),
+            None if !self.is_built_on(Engine::Sessions).await => Optional::impossible("no session store"),
             None => Optional::missing("if your store has it, implement Harness::session_store"),
         }
     }

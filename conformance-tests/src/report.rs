@@ -36,7 +36,8 @@ impl Outcome {
     pub fn unchecked_parts(&self) -> Vec<&str> {
         match self {
             Outcome::Ignored(text) if text.ends_with(OTHERS_PASSED) => {
-                Gap::all_of(text).map(|(_, why)| why.split_once("; ").map_or(why, |(check, _)| check)).collect()
+                let reasons = text.lines().filter_map(|line| line.strip_prefix(Gap::NotChecked.prefix()));
+                reasons.map(|why| why.split_once("; ").map_or(why, |(check, _)| check)).collect()
             }
             _ => Vec::new(),
         }
@@ -126,7 +127,7 @@ pub fn check_until(
                     if stop.is_fired() {
                         return;
                     }
-                    let ended = unrequested(case, filter).unwrap_or_else(|| execution.test(case, Some(turn)));
+                    let ended = unrequested(case, filter).unwrap_or_else(|| execution.test(case, Some(turn)).0);
                     on_end(&ended);
                     tested.lock().unwrap_or_else(PoisonError::into_inner).push(ended);
                 }
@@ -152,5 +153,5 @@ fn unrequested(case: &Case, filter: &str) -> Option<CaseResult> {
 /// Runs one case. This function blocks, so call it outside a runtime. Don't run another case on the same store at the
 /// same time, because some cases restart or overload the store.
 pub fn run_case(case: &Case, harness: &Arc<dyn Harness>) -> Outcome {
-    Execution::new(harness.clone(), Cancel::new()).test(case, None).outcome
+    Execution::new(harness.clone(), Cancel::new()).test(case, None).0.outcome
 }

@@ -1,13 +1,13 @@
 //! [`run`]: runs the suite from a Cargo test target.
 
-use crate::coverage::{self, Skipped};
+use crate::coverage::{self, Ignored};
 use crate::execution::{Execution, NEEDLESS};
 use crate::explanation::observation;
 use crate::report::{Outcome, Report};
 use crate::schedule::{self, Turn, is_named};
-use crate::unchecked::Gap;
+use crate::unchecked::{Gap, Reasons};
 use crate::{Case, Harness, cases, worker};
-use dlock_core::backend::{Cancel, Capabilities};
+use dlock_core::backend::{Cancel, Capabilities, locked};
 use libtest_mimic::{Arguments, Completion, Failed, Trial};
 use std::io::Write;
 use std::process::ExitCode;
@@ -35,14 +35,14 @@ pub fn run<H: Harness>(backend: &str, make: impl FnOnce() -> Result<H, String>) 
         arguments.test_threads.get_or_insert(harness.cases_at_once().max(1));
     }
     let tested = Arc::new(Mutex::new(Report { backend: backend.to_owned(), cases: Vec::new() }));
-    let mut skipped = Skipped::new();
+    let skipped = Arc::default();
     let trials = match made {
-        Ok(harness) => trials(harness, &arguments, fails_fast, &tested, &mut skipped).unwrap_or_else(|why| {
+        Ok(harness) => trials(harness, &arguments, fails_fast, &tested, &skipped).unwrap_or_else(|why| {
             // No filter may hide this failure.
             arguments = Arguments::default();
             vec![Trial::test("harness::connects", move || Err(Failed::from(why)))]
         }),
-        Err(how_to_get) => without_server(&how_to_get, &arguments, &mut skipped),
+        Err(how_to_get) => without_server(&how_to_get, &arguments, &skipped),
     };
     let conclusion = libtest_mimic::run(&arguments, trials);
     let report = tested.lock().unwrap_or_else(PoisonError::into_inner);
@@ -57,7 +57,7 @@ pub fn run<H: Harness>(backend: &str, make: impl FnOnce() -> Result<H, String>) 
         let has_stopped = fails_fast && conclusion.has_failed();
         let gaps = match has_stopped {
             true => format!("--fail-fast has ignored a case if {NEEDLESS}\n"),
-            false => coverage::describe(&report.cases, &skipped),
+            false => coverage::describe(&report.cases, &locked(&skipped)),
         };
         let has_passed = conclusion.num_passed > 0 && !conclusion.has_failed();
         let checklist = if has_passed { CHECKLIST } else { "" };
@@ -117,13 +117,13 @@ impl Level {
 }
 
 /// Returns one test for each case. Each test adds its result to `tested`. `skipped` gets the reasons of the tests that
-/// will not run.
+/// will not run, or that leave out a check.
 fn trials(
     harness: Arc<dyn Harness>,
     arguments: &Arguments,
     fails_fast: bool,
     tested: &Arc<Mutex<Report>>,
-    skipped: &mut Skipped,
+    skipped: &Arc<Mutex<Ignored>>,
 ) -> Result<Vec<Trial>, String> {
     let execution = Arc::new(Execution::new(harness.clone(), Cancel::new()).failing_fast(fails_fast));
     let capabilities = execution.capabilities()?;
@@ -135,11 +135,13 @@ fn trials(
         let reason = case.missing(&capabilities, &*harness).or(left_out);
         let execution = execution.clone();
         let tested = tested.clone();
+        let incomplete = skipped.clone();
         let trial = Trial::ignorable_test(case.name, move || {
             if execution.is_needless(&case) {
                 return Ok(Completion::ignored());
             }
-            let ended = execution.test(&case, Some(Turn::wait(&case)));
+            let (ended, reasons) = execution.test(&case, Some(Turn::wait(&case)));
+            locked(&incomplete).extend(reasons.map(|reasons| (case.name, reasons)));
             let outcome = ended.outcome.clone();
             tested.lock().unwrap_or_else(PoisonError::into_inner).cases.push(ended);
             match outcome {
@@ -159,15 +161,15 @@ fn trials(
 }
 
 /// Marks a test as ignored. `skipped` gets the reason, unless the arguments run the test anyway or filter it out.
-fn ignored(trial: Trial, case: &Case, reason: (Gap, String), arguments: &Arguments, skipped: &mut Skipped) -> Trial {
+fn ignored(trial: Trial, case: &Case, reason: (Gap, String), arguments: &Arguments, skipped: &Mutex<Ignored>) -> Trial {
     let trial = trial.with_ignored_flag(true);
     if arguments.is_ignored(&trial) && !arguments.is_filtered_out(&trial) {
-        skipped.insert(case.name, reason);
+        locked(skipped).insert(case.name, Reasons::one(reason.0, reason.1));
     }
     trial
 }
 
-fn without_server(how_to_get: &str, arguments: &Arguments, skipped: &mut Skipped) -> Vec<Trial> {
+fn without_server(how_to_get: &str, arguments: &Arguments, skipped: &Mutex<Ignored>) -> Vec<Trial> {
     let trial = |case: &Case| {
         let message = how_to_get.to_owned();
         let trial = Trial::test(case.name, move || Err(Failed::from(message)));

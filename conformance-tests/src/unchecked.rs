@@ -42,14 +42,26 @@ impl Gap {
             Gap::NotChecked => "not checked",
         }
     }
+}
 
-    /// Splits the text of an outcome, which has a line for each reason.
-    pub(crate) fn all_of(text: &str) -> impl Iterator<Item = (Self, &str)> {
-        let reasons = text.lines().filter(|line| *line != OTHERS_PASSED);
-        reasons.map(|line| match line.strip_prefix(Gap::NotChecked.prefix()) {
-            Some(why) => (Gap::NotChecked, why),
-            None => (Gap::NotApplicable, line),
-        })
+/// Why a case that has not failed has no full result.
+#[derive(Clone, Debug)]
+pub(crate) struct Reasons {
+    pub(crate) gap: Gap,
+    pub(crate) texts: Vec<String>,
+    /// Whether the case has reached its end, and has only left out some checks.
+    have_others_passed: bool,
+}
+
+impl Reasons {
+    pub(crate) fn one(gap: Gap, why: impl Into<String>) -> Self {
+        Self { gap, texts: vec![why.into()], have_others_passed: false }
+    }
+
+    pub(crate) fn outcome(&self) -> Outcome {
+        let mut lines: Vec<_> = self.texts.iter().map(|why| format!("{}{why}", self.gap.prefix())).collect();
+        lines.extend(self.have_others_passed.then(|| OTHERS_PASSED.to_owned()));
+        Outcome::Ignored(lines.join("\n"))
     }
 }
 
@@ -86,16 +98,15 @@ impl Notes {
         self.first_panic.get().cloned()
     }
 
-    /// The outcome of a case that has not failed.
-    pub(crate) fn outcome(&self, end: End) -> Outcome {
+    /// `None` if the case has checked everything.
+    pub(crate) fn reasons(&self, end: End) -> Option<Reasons> {
         let gaps = locked(&self.gaps);
-        let Some((last, _)) = gaps.last() else { return Outcome::Passed };
-        let reasons = gaps.iter().filter(|(gap, _)| gap == last);
-        let mut lines: Vec<_> = reasons.map(|(gap, why)| format!("{}{why}", gap.prefix())).collect();
-        if end == End::Reached && gaps.iter().all(|(gap, _)| *gap == Gap::NotChecked) {
-            lines.push(OTHERS_PASSED.to_owned());
-        }
-        Outcome::Ignored(lines.join("\n"))
+        let (last, _) = gaps.last()?;
+        Some(Reasons {
+            gap: *last,
+            texts: gaps.iter().filter(|(gap, _)| gap == last).map(|(_, why)| why.clone()).collect(),
+            have_others_passed: end == End::Reached && gaps.iter().all(|(gap, _)| *gap == Gap::NotChecked),
+        })
     }
 
     /// The call that was under test when the case failed, if the case tests several.

@@ -18,6 +18,7 @@
 mod arc;
 pub(crate) mod cancel;
 pub(crate) mod capabilities;
+pub(crate) mod engine;
 pub mod input;
 pub(crate) mod lease;
 pub(crate) mod listing;

@@ -5,6 +5,7 @@ use super::gate::LONGEST_HOLD;
 use super::lease::{RecordLease, UnreleasedLease, transfer};
 use super::updater::RecordUpdater;
 use super::{AcquireOutcome, Edit, Entry, ExpiryView, Holder, RecordStore, Snapshot};
+use crate::backend::engine::Engine;
 use crate::backend::{NoteStore, Parked};
 use crate::types::op_timeout::OP_TIMEOUT;
 use crate::{
@@ -98,6 +99,7 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
     }
 
     fn capabilities(&self) -> Capabilities {
+        Engine::Records.answers();
         self.0.store.capabilities()
     }
 

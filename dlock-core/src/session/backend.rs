@@ -7,6 +7,7 @@ use super::parking::{Mover, NewTime};
 use super::pool::SessionPool;
 use super::watching::{News, Watcher};
 use super::{Queue, QueueEntry, SessionStore, TryEnqueue};
+use crate::backend::engine::Engine;
 use crate::backend::listing::in_groups;
 use crate::backend::{Lease, NoteStore, Parked};
 use crate::{
@@ -215,6 +216,7 @@ impl<S: SessionStore> LockBackend for SessionBackend<S> {
     }
 
     fn capabilities(&self) -> Capabilities {
+        Engine::Sessions.answers();
         self.0.store.capabilities()
     }
 
