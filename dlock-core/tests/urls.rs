@@ -1,15 +1,10 @@
 //! Tests URLs and files as people write and save them, and that no message shows a secret.
 #![allow(clippy::unwrap_used)]
 
-#[path = "../src/simulation/events.rs"]
-mod events;
-#[path = "../src/simulation/seeds.rs"]
-#[allow(dead_code, unreachable_pub)]
-mod seeds;
-
 use dlock_core::backend::input::{MAX_FILE_SIZE, read_file, read_secret};
 use dlock_core::backend::{Driver, Parameter, PathKind, Property, StoreTable};
 use dlock_core::{Config, Error, Registry, StoreUrl};
+use dlock_test_kit::{events, seeds};
 use futures_util::FutureExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;

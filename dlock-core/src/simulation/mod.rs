@@ -18,7 +18,7 @@
 //! | `audit` | compares that with what the stores contain, at every moment |
 //! | `progress` | checks that the clients renew, take and leave their locks in time |
 //! | `network`, `records`, `sessions`, `notes` | the two stores, and the requests to them |
-//! | `seeds`, `chance`, `events` | which seeds run, their random numbers, and what the library logs |
+//! | `chance` | the random numbers of a seed |
 //!
 //! `DLOCK_SIMULATION_SEED=7` repeats one run, and prints its steps. `DLOCK_SIMULATION_SEEDS` sets how many seeds to
 //! try, and `DLOCK_SIMULATION_SECONDS` for how long. Each search begins at seed 0, or at `DLOCK_SIMULATION_FIRST`. It
@@ -30,7 +30,6 @@ mod call;
 mod chance;
 mod deployments;
 mod elections;
-pub(crate) mod events;
 mod faults;
 mod gates;
 mod hand_overs;
@@ -52,7 +51,6 @@ mod schedules;
 mod scopes;
 mod search;
 #[allow(dead_code, unreachable_pub, reason = "other test programs include this file")]
-pub(crate) mod seeds;
 mod sessions;
 mod settings;
 mod shared_writes;
@@ -63,6 +61,7 @@ mod world;
 
 pub(crate) use chance::{is_running, seeded};
 
+pub(crate) use dlock_test_kit::{events, seeds};
 use search::Search;
 use seeds::{seeds, variable};
 use std::time::Duration;

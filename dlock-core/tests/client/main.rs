@@ -9,8 +9,6 @@ mod bursts;
 mod counters;
 mod crowds;
 mod encodings;
-#[path = "../../src/simulation/events.rs"]
-mod events;
 mod fake_store;
 mod faults;
 mod group_commit;
@@ -27,11 +25,10 @@ mod record_properties;
 #[allow(unreachable_pub)]
 mod refusals;
 mod runtimes;
-#[path = "../../src/simulation/seeds.rs"]
-#[allow(dead_code, unreachable_pub)]
-mod seeds;
 mod stopwatch;
 mod unpolled;
+
+use dlock_test_kit::{events, seeds};
 
 /// Makes proptest use the seed that a failed test prints, instead of a file of earlier failures.
 fn seeded_config() -> proptest::test_runner::Config {

@@ -6,8 +6,6 @@ mod attempts;
 mod changes;
 #[cfg(feature = "calendar")]
 mod deployments;
-#[path = "../../src/simulation/events.rs"]
-mod events;
 #[cfg(feature = "calendar")]
 mod fleet;
 #[cfg(feature = "calendar")]
@@ -39,6 +37,7 @@ mod watched;
 
 use dlock_core::memory::Memory;
 use dlock_core::{Clock, Error, ErrorKind, Locks};
+use dlock_test_kit::events;
 use futures_util::future::join_all;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};

@@ -1,6 +1,4 @@
 //! The seeds of all tests that make random choices. A failed test prints its seed, and `DLOCK_SIMULATION_SEED` sets it.
-//!
-//! The integration tests and `dlock-fixtures` include this file, so it uses only the standard library.
 
 use std::cell::Cell;
 use std::hash::{BuildHasher, DefaultHasher, Hash, Hasher, RandomState};

@@ -1,5 +1,5 @@
 //! Collects the events that the library logs on this thread, from the level `INFO` up. All tests of core use it.
-#![allow(dead_code, reason = "each test program uses a part of it")]
+#![allow(clippy::unwrap_used, reason = "only tests use it")]
 
 use std::cell::RefCell;
 use std::fmt::{Debug, Write};
@@ -13,7 +13,7 @@ thread_local! {
 }
 
 /// Returns the events since the last call, as `LEVEL message name=value`. The first call starts the collection.
-pub(crate) fn take() -> Vec<String> {
+pub fn take() -> Vec<String> {
     // A subscriber for one thread would miss the events that another test has reached first.
     static INSTALLED: Once = Once::new();
     INSTALLED.call_once(|| {
@@ -23,13 +23,14 @@ pub(crate) fn take() -> Vec<String> {
     EVENTS.take()
 }
 
-pub(crate) fn warnings() -> Vec<String> {
+/// Like [`take`], but returns only the warnings.
+pub fn warnings() -> Vec<String> {
     take().into_iter().filter(|event| event.starts_with("WARN")).collect()
 }
 
 /// Returns the first event with this beginning, and discards all others.
 #[track_caller]
-pub(crate) fn expect(beginning: &str) -> String {
+pub fn expect(beginning: &str) -> String {
     let events = take();
     let found = events.iter().find(|event| event.starts_with(beginning));
     found.unwrap_or_else(|| panic!("no event {beginning:?} in {events:#?}")).clone()
