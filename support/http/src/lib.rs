@@ -19,4 +19,4 @@ pub use pauses::Pauses;
 pub use proxy::{Proxy, is_local_identity_service};
 pub use reply::Reply;
 pub use tls::Tls;
-pub use token::{AccessToken, TokenCache};
+pub use token::AccessToken;
