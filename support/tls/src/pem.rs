@@ -28,31 +28,15 @@ fn decode(what: &str, body: Option<&str>) -> Result<Vec<u8>> {
     STANDARD.decode(body).ok().filter(|der| !der.is_empty()).ok_or_else(damaged)
 }
 
-/// The error for a text that lacks the wanted section.
-fn missing(what: &str, wanted: &str, text: &str) -> Invalid {
-    let has = |label: &str| sections(text).any(|(found, _)| found.contains(label));
-    let advice = if text.trim().is_empty() {
-        "it is empty; use a PEM file"
-    } else if text.trim_start().starts_with("LS0tLS1") {
-        "it is a PEM file in base64; decode it with `base64 -d`"
-    } else if text.starts_with('0') && text.contains(char::REPLACEMENT_CHARACTER) {
-        "it is DER or PKCS#12; use a PEM file, which `openssl x509`, `openssl pkey` or `openssl pkcs12 -nodes` makes \
-         from it"
-    } else if has("OPENSSH") || has("REQUEST") || has("TRUSTED") || has("PKCS7") {
-        "it has another kind of section; use a PEM file with BEGIN CERTIFICATE or BEGIN PRIVATE KEY"
-    } else if has(CERTIFICATE) || has("PRIVATE KEY") {
-        "check whether the certificate and the key are swapped"
-    } else {
-        "use a PEM file"
-    };
-    Invalid(format!("{what} has no {wanted}; {advice}"))
+fn missing(what: &str, wanted: &str, label: &str) -> Invalid {
+    Invalid(format!("{what} has no {wanted}; use a PEM file with a section BEGIN {label}"))
 }
 
 /// Returns at least one certificate.
 pub(crate) fn certificates(what: &str, text: &str) -> Result<Vec<CertificateDer<'static>>> {
     let bodies = sections(text).filter(|(label, _)| *label == CERTIFICATE);
     let found: Vec<_> = bodies.map(|(_, body)| decode(what, body).map(CertificateDer::from)).collect::<Result<_>>()?;
-    if found.is_empty() { Err(missing(what, "certificate", text)) } else { Ok(found) }
+    if found.is_empty() { Err(missing(what, "certificate", CERTIFICATE)) } else { Ok(found) }
 }
 
 /// Reads the first private key. Fails if it is encrypted.
@@ -70,7 +54,7 @@ pub fn private_key(what: &str, text: &str) -> Result<PrivateKeyDer<'static>> {
             _ => {}
         }
     }
-    Err(missing(what, "readable private key", text))
+    Err(missing(what, "readable private key", "PRIVATE KEY"))
 }
 
 /// The revocation lists in a text, as clean PEM.

@@ -72,14 +72,14 @@ fn check_files(user: &User, url: &str, sends_version_1: bool) {
     expect(with("ca.pem", "client.pem", "traditional.key"), 0, &[]);
     for (ca, cert, key, words) in [
         ("ca.der", "client.pem", "client.key", ["ca.der", "use a PEM file"]),
-        ("ca.base64", "client.pem", "client.key", ["ca.base64", "base64 -d"]),
+        ("ca.base64", "client.pem", "client.key", ["ca.base64", "use a PEM file"]),
         ("commented.pem", "client.pem", "client.key", ["not trusted", "ca="]),
         ("ca.pem", "client.pem", "encrypted.key", ["encrypted.key", "decrypt"]),
         ("ca.pem", "client.pem", "encrypted-traditional.key", ["traditional.key", "decrypt"]),
         ("ca.pem", "client.pem", "cut.key", ["cut.key", "cut off"]),
         ("ca.pem", "client.pem", "p521.key", ["p521.key", "P-256"]),
         ("ca.pem", "client.pem", "server.key", ["client.pem", "does not match"]),
-        ("ca.pem", "client.key", "client.pem", ["client.pem", "swapped"]),
+        ("ca.pem", "client.key", "client.pem", ["client.pem", "BEGIN PRIVATE KEY"]),
     ] {
         expect(with(ca, cert, key), 78, &words);
     }
