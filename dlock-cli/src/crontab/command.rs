@@ -52,9 +52,9 @@ fn has_options(comment: &str) -> bool {
 }
 
 /// The program's base name, and a hash of the command. Running fleets depend on this function, so it must never change.
-pub(super) fn default_name(command: &str, bytes: &[u8]) -> String {
+pub(super) fn default_name(command: &str) -> String {
     // FNV-1a
-    let hash = bytes.iter().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193));
+    let hash = command.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
     format!("{}-{hash:08x}", program(command).unwrap_or("job"))
 }
 

@@ -5,9 +5,6 @@ use super::options::{self, Heading};
 use super::times::{self, Times};
 use super::variables::{self, Variables};
 use super::{BLANKS, CronJob, KEYS, Remark, pitfalls, shell};
-use std::borrow::Cow;
-use std::ffi::OsString;
-use std::os::unix::ffi::OsStringExt;
 
 const MOST_JOBS: usize = 10_000;
 const MOST_VARIABLES: usize = 1_000;
@@ -21,8 +18,10 @@ pub(super) struct Lines {
 }
 
 pub(super) fn read(bytes: &[u8], machine: &Machine) -> Lines {
+    let (text, _, has_invalid_bytes) = encoding_rs::UTF_8.decode(bytes);
     let mut reader = Reader {
         machine,
+        has_invalid_bytes,
         lines: Lines::default(),
         variables: Variables::default(),
         above: None,
@@ -30,12 +29,12 @@ pub(super) fn read(bytes: &[u8], machine: &Machine) -> Lines {
         jobs: 0,
         assignments: 0,
     };
-    for (bytes, line) in bytes.split(|byte| *byte == b'\n').zip(1..) {
+    for (text, line) in text.split('\n').zip(1..) {
         let mut warnings = Vec::new();
-        let refusal = reader.read(bytes, line, &mut warnings).err();
+        let refusal = reader.read(text, line, &mut warnings).err();
         reader.lines.warnings.extend(warnings.into_iter().map(|text| Remark { line, text }));
         reader.lines.refusals.extend(refusal.map(|text| Remark { line, text }));
-        if bytes.contains(&0) || reader.jobs > MOST_JOBS || reader.assignments > MOST_VARIABLES {
+        if reader.jobs > MOST_JOBS || reader.assignments > MOST_VARIABLES {
             return reader.lines;
         }
     }
@@ -48,6 +47,8 @@ pub(super) fn read(bytes: &[u8], machine: &Machine) -> Lines {
 
 struct Reader<'a> {
     machine: &'a Machine,
+    /// Whether U+FFFD may stand for other bytes.
+    has_invalid_bytes: bool,
     lines: Lines,
     variables: Variables,
     above: Option<Above>,
@@ -69,28 +70,25 @@ struct Above {
 }
 
 impl Reader<'_> {
-    fn read(&mut self, bytes: &[u8], line: usize, warnings: &mut Vec<String>) -> Result<(), String> {
-        if bytes.contains(&0) {
-            return Err("the file has a zero byte, as UTF-16 has; save it as UTF-8".to_owned());
+    fn read(&mut self, text: &str, line: usize, warnings: &mut Vec<String>) -> Result<(), String> {
+        // Files that `cat` has joined may each have a byte order mark.
+        let text = text.trim_start_matches('\u{feff}').trim_ascii();
+        let is_plain_comment = text.starts_with('#') && options::in_comment(text).is_none();
+        // Such a line would run another command than the one in the file, under another key.
+        let is_lossy = self.has_invalid_bytes && text.contains(char::REPLACEMENT_CHARACTER);
+        if text.contains('\0') || is_lossy && !is_plain_comment {
+            return Err("the line is not valid text; save the file as UTF-8".to_owned());
         }
-        let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes).trim_ascii();
-        if bytes.contains(&b'\r') {
+        if text.contains('\r') {
             return Err("the line contains a carriage return; end each line with LF or CRLF".to_owned());
         }
-        // Like cron, dlock passes any bytes on to the shell. Latin-1 has a character for each byte.
-        let text = str::from_utf8(bytes).map_or_else(|_| bytes.iter().copied().map(char::from).collect(), Cow::from);
-        let is_latin_1 = matches!(text, Cow::Owned(_));
-        let encode = |text: &str| match is_latin_1 {
-            true => OsString::from_vec(text.chars().filter_map(|c| u8::try_from(c).ok()).collect()),
-            false => OsString::from(text),
-        };
         if text.is_empty() {
             self.above.take_if(|above| above.disabled_job.is_some());
             self.above.iter_mut().for_each(|above| above.has_gap = true);
             Ok(())
         } else if text.starts_with('#') {
-            self.read_comment(&text, line)
-        } else if let Some((name, value)) = variables::assignment(&text)? {
+            self.read_comment(text, line)
+        } else if let Some((name, value)) = variables::assignment(text)? {
             self.assignments += 1;
             if self.assignments > MOST_VARIABLES {
                 return Err(format!(
@@ -98,13 +96,13 @@ impl Reader<'_> {
                 ));
             }
             variables::check(name, value, self.jobs > 0, warnings)?;
-            self.variables.set(name, encode(value));
+            self.variables.set(name, value.into());
             if name == "SHELL" {
                 self.unchecked_shell = Some(line);
             }
             Ok(())
         } else {
-            self.read_job(&text, line, encode, warnings)
+            self.read_job(text, line, warnings)
         }
     }
 
@@ -130,13 +128,7 @@ impl Reader<'_> {
         }
     }
 
-    fn read_job(
-        &mut self,
-        text: &str,
-        line: usize,
-        encode: impl Fn(&str) -> OsString,
-        warnings: &mut Vec<String>,
-    ) -> Result<(), String> {
+    fn read_job(&mut self, text: &str, line: usize, warnings: &mut Vec<String>) -> Result<(), String> {
         let above = self.above.take().unwrap_or_default();
         self.jobs += 1;
         if self.jobs > MOST_JOBS {
@@ -158,7 +150,6 @@ impl Reader<'_> {
         let command = command::read(rest.trim_start_matches(BLANKS), warnings)?;
         self.machine.check_user_column(&command, &self.variables, warnings)?;
         self.check_shell(line);
-        let bytes = encode(&command);
         let Heading { name, options } = above.heading;
         let is_shared = !options.is_everywhere && matches!(times, Times::Schedule(_));
         if is_shared && name.is_none() {
@@ -169,7 +160,7 @@ impl Reader<'_> {
             pitfalls::warn_of_file_lock(&command, warnings);
         }
         pitfalls::warn_of_background_in_session(&command, warnings);
-        let name = name.unwrap_or_else(|| command::default_name(&command, bytes.as_encoded_bytes()));
+        let name = name.unwrap_or_else(|| command::default_name(&command));
         let (key, schedules) = match times {
             Times::Start if options.may_overlap || options.late.is_some() => {
                 return Err("@reboot has no scheduled times; remove overlap and late from its options".to_owned());
@@ -186,7 +177,7 @@ impl Reader<'_> {
             key,
             line,
             schedules,
-            command: bytes,
+            command: command.into(),
             variables: self.variables.clone(),
             options,
         });

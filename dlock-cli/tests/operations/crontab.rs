@@ -87,6 +87,18 @@ fn zone_applies_to_the_later_lines_and_tz_to_none() {
 }
 
 #[test]
+fn line_with_invalid_bytes_is_refused_unless_it_is_a_plain_comment() {
+    for line in [&b"@daily echo gr\xf6\xdfe"[..], b"A=gr\xf6\xdfe", b"# dlock: name=gr\xf6\xdfe"] {
+        let output = check([b"# gr\xf6\xdfe\n", line, b"\n@daily true"].concat());
+        let message = stderr(&output);
+        assert!(output.status.code() == Some(64) && output.stdout.is_empty(), "{output:?}");
+        assert!(message.contains("line 2: the line is not valid text; save the file as UTF-8"), "{message}");
+        assert!(!message.contains("line 1:"), "{message}");
+    }
+    assert!(only_job("@daily sed s/\u{fffd}//")[0].starts_with("cron/sed-"));
+}
+
+#[test]
 fn key_depends_only_on_the_command_or_the_name() {
     // Fleets that run different releases must agree on this key.
     let key = "cron/report-1163310f";
@@ -94,6 +106,8 @@ fn key_depends_only_on_the_command_or_the_name() {
         &b"0 3 * * * /opt/report --all"[..],
         b"\xef\xbb\xbf@daily /opt/report --all\r\n",
         b"# gr\xf6\xdfe\r\n\r\nA = \"b c\"\nMAILTO=\"\"\n  \t5 4 * * 1\t/opt/report --all  \r\n",
+        &"\u{feff}@daily /opt/report --all\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>(),
+        b"A=b\n\xef\xbb\xbf@daily /opt/report --all",
         b"0 3 * * * /opt/report --all\n0 4 * * * /opt/report --all\n",
         b"# dlock: name=report-1163310f\n0 3 * * * /opt/other",
         b"# dlock: name=old\n#0 3 * * * /opt/old\n\n0 3 * * * /opt/report --all",

@@ -39,8 +39,8 @@ pub fn describe(what: &str, path: impl AsRef<Path>) -> String {
     if is_file_name(&name) || path.exists() { format!("{what} {name}") } else { what.to_owned() }
 }
 
-/// Reads a text file in UTF-8 or UTF-16, with or without a byte order mark. Bytes that are not valid, for example in a
-/// Latin-1 comment, become U+FFFD. `what` begins each error message, for example "the ca file".
+/// Reads a text file in UTF-8, or in UTF-16 if it begins with a byte order mark. Bytes that are not valid, for example
+/// in a Latin-1 comment, become U+FFFD. `what` begins each error message, for example "the ca file".
 ///
 /// # Errors
 /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the file can't be read, or is larger than [`MAX_FILE_SIZE`].
@@ -124,16 +124,7 @@ pub fn read_secret(what: &str, path: impl AsRef<Path>) -> Result<String> {
 
 /// Converts the content of a file to text, as [`read_file`] does.
 pub fn decode(bytes: &[u8]) -> String {
-    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units: Vec<_> = bytes.as_chunks().0.iter().copied().map(unit).collect();
-        String::from_utf16_lossy(&units)
-    };
-    match bytes {
-        // Windows PowerShell writes UTF-16 when output is redirected to a file.
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8_lossy(rest).into_owned(),
-    }
+    encoding_rs::UTF_8.decode(bytes).0.into_owned()
 }
 
 /// A password or a token, which is either fixed or kept in a file. `Debug` does not show it.
