@@ -42,6 +42,20 @@ impl Risk {
         Ok(accepted.contains(&self))
     }
 
+    /// Marks the URL for a client that frees locks or moves them away. Connecting then neither refuses a store for
+    /// these risks nor waits, but grants keep their protections. The mark is not part of the URL's text.
+    pub fn waive_at_connect(url: &StoreUrl) -> StoreUrl {
+        let mut url = url.clone();
+        url.spelling.waives_risks_at_connect = true;
+        url.stores = url.stores.map(|stores| Box::new(stores.map(|store| Self::waive_at_connect(&store))));
+        url
+    }
+
+    /// Whether the URL has the mark of [`waive_at_connect`](Self::waive_at_connect).
+    pub fn is_waived_at_connect(url: &StoreUrl) -> bool {
+        url.spelling.waives_risks_at_connect
+    }
+
     /// What a user writes to accept this risk, for the end of a message.
     pub fn setting(self) -> String {
         format!("{NAME}={}", self.word())

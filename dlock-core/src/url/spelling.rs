@@ -26,6 +26,8 @@ pub(crate) struct Spelling {
     /// What the parameters hold that the driver knows.
     pub(crate) values: BTreeMap<String, Value>,
     pub(crate) is_read_only: bool,
+    /// See [`Risk::waive_at_connect`](super::risks::Risk::waive_at_connect).
+    pub(crate) waives_risks_at_connect: bool,
     /// Whether a [`Driver`](crate::backend::Driver) has replaced other clients' names by its own.
     pub(crate) is_translated: bool,
 }
