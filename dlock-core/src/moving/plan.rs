@@ -5,6 +5,7 @@ use super::pair::{Pair, SWITCH_LABEL, Side, both, switch_in};
 use super::permissions::Access;
 use super::switches::{Mark, StoredSwitch, Switches};
 use crate::types::note::MOVE_KEYS;
+use crate::url::risks::Risk;
 use crate::{
     Attempt, Config, Effect, Error, ErrorKind, FencingToken, HolderId, LockBackend, LockGuard, LockInfo, LockKey,
     Locks, Registry, Result, StoreUrl, Ttl,
@@ -80,7 +81,7 @@ impl StoreMove {
         StoreUrl::check_move(old, new)?;
         let op_timeout = Config::op_timeout_of(old)?.max(Config::op_timeout_of(new)?);
         let mut new = new.clone();
-        let [old_side, new_side] = connect_sides(registry, &[old.clone(), new.clone()]).await?;
+        let [old_side, new_side] = connect_sides(registry, &[old, &new].map(Risk::waive_at_connect)).await?;
         let checked = async {
             check_different(&old_side, &new_side, op_timeout).await?;
             let (old, new) = join(next_token(&old_side, op_timeout), next_token(&new_side, op_timeout)).await;
@@ -295,7 +296,8 @@ impl MovingBackend {
 
 async fn connect_sides(registry: &Registry, [old, new]: &[StoreUrl; 2]) -> Result<[Side; 2]> {
     let [at_old, at_new] = [old, new].map(|url| registry.location_of(url));
-    match join(registry.connect_store(old), registry.connect_store(new)).await {
+    // A user must be able to leave a store that is unsafe.
+    match join(registry.connect_store(&Risk::waive_at_connect(old)), registry.connect_store(new)).await {
         (Ok(from), Ok(to)) => Ok([Side::old(from).at(old, at_old), Side::new(to).at(new, at_new)]),
         (Err(error), _) => Err(error.in_store("old")),
         (_, Err(error)) => Err(error.in_store("new")),
