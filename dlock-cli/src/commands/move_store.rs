@@ -79,7 +79,7 @@ pub(crate) async fn move_store(store: &StoreArgs, args: MoveArgs) -> Result<Exit
 
 /// The offsets with which other moves from the old URL have been switched. Release 3 keeps its switch only as a lock.
 async fn other_switches(store: &StoreArgs, old: &StoreUrl, plan: &StoreMove) -> Result<Vec<String>, Failure> {
-    let backend = store.context.registry.connect_backend(old).await?;
+    let backend = store.context.registry.connect_backend(&dlocks::__private::Risk::waive_at_connect(old)).await?;
     let found = switches::stored(&*backend, dlocks::Config::op_timeout_of(old)?).await;
     let _ = backend.close().await;
     let from = switches::offset_of(old);
