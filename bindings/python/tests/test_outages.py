@@ -80,7 +80,9 @@ class Server:
         self._process.wait()
 
     def connect(self, parameters: str = "") -> dlocks.Locks:
-        return self.clients.enter_context(dlocks.connect(f"redis://127.0.0.1:{self._port}?op_timeout=2s{parameters}"))
+        # The pause after a start would take the whole timeout.
+        url = f"redis://127.0.0.1:{self._port}?op_timeout=2s&allow_two_holders=restart{parameters}"
+        return self.clients.enter_context(dlocks.connect(url))
 
 
 @pytest.fixture

@@ -124,7 +124,9 @@ async fn give_up(store: &StoreArgs, locks: &Locks, ticket: &Ticket, wait: Option
 
 /// Connects for a command that has a ticket.
 pub(super) async fn connect(store: &StoreArgs, ttl: Option<Duration>, label: Option<String>) -> Result<Locks, Failure> {
-    let mut config = store::config(store::existing_url(store, print_message)?, store);
+    // The lock is already held, so it must be possible to renew and free it on any store.
+    let url = dlocks::__private::Risk::waive_at_connect(&store::existing_url(store, print_message)?);
+    let mut config = store::config(url, store);
     if store::lacks_its_file(store)? {
         return Err(Failure::new(LOST, "the store has no lock for this ticket; use the URL with which it was made"));
     }

@@ -7,7 +7,7 @@ pub(crate) use url::{given_url, has_url_option, known_url, read_ahead, url};
 use crate::cli::StoreArgs;
 use crate::exit::{Failure, print_message};
 use crate::messages;
-use dlocks::__private::{Retry, Verdict};
+use dlocks::__private::{Retry, Risk, Verdict};
 use dlocks::backend::{PathKind, locked};
 use dlocks::{Clock, Config, Locks, Moment, StoreUrl};
 use futures_util::future::join_all;
@@ -73,7 +73,8 @@ pub(crate) async fn connect_to_watch(store: &StoreArgs) -> Result<Locks, Failure
 
 /// Connects for a command that changes only what exists, and so creates no lock file.
 pub(crate) async fn connect_existing(store: &StoreArgs, note: fn(&str)) -> Result<Locks, Failure> {
-    let locks = connect_with(store, &config(existing_url(store, note)?, store), note).await?;
+    let url = Risk::waive_at_connect(&existing_url(store, note)?);
+    let locks = connect_with(store, &config(url, store), note).await?;
     finish_move_check(store).await;
     Ok(locks)
 }
