@@ -20,9 +20,27 @@ fn each_command_warns_of_eviction_and_of_an_ignored_prefix() {
     let store = TestStore::redis();
     expect(&store, "redis-cli -u $DLOCK_URL config set maxmemory 1gb maxmemory-policy allkeys-lru", 0, "OK");
     for line in EACH_KIND {
-        let text = expect(&store, &format!("DLOCK_PREFIX=shop dlock {line}"), 0, "allkeys-lru");
+        let script = format!("DLOCK_ALLOW_TWO_HOLDERS=eviction DLOCK_PREFIX=shop dlock {line}");
+        let text = expect(&store, &script, 0, "allkeys-lru");
         assert!(text.contains("DLOCK_PREFIX has no effect"), "{line}: {text}");
     }
+}
+
+#[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
+fn redis_that_evicts_any_key_grants_no_lock_but_can_be_read_freed_and_left() {
+    let [store, new] = [TestStore::redis(), TestStore::local()];
+    expect(&store, "dlock acquire k --for 5m >t && dlock acquire broken --for 5m", 0, "");
+    expect(&store, "redis-cli -u $DLOCK_URL config set maxmemory 1gb maxmemory-policy allkeys-lru", 0, "OK");
+    for line in ["run --try other -- true", "acquire other --for 5m", "doctor"] {
+        expect(&store, &format!("dlock {line}"), 78, "allow_two_holders=eviction");
+    }
+    for line in ["ls", "show k", "jobs", "break broken", "renew $(cat t) --for 5m", "release $(cat t)"] {
+        expect(&store, &format!("dlock {line}"), 0, "allkeys-lru");
+    }
+    let steps = Steps::of(&store.url, &new.url);
+    succeeds(&["run", "--url", &steps.both, "--try", "k", "--", "true"]);
+    succeeds(&steps.switch());
 }
 
 #[test]

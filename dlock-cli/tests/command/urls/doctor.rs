@@ -39,7 +39,8 @@ fn redis() {
     assert!(
         User::new().program("redis-cli").args(["-u", &server.url()]).args(settings).output().unwrap().status.success()
     );
-    examine(&server.url(), 1, &["eviction", "persistence"]);
+    examine(&server.url(), 78, &["connection"]);
+    examine(&(server.url() + "?allow_two_holders=eviction"), 1, &["eviction", "persistence"]);
 }
 
 #[test]
