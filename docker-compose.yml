@@ -30,7 +30,7 @@ services:
     init: true
     ports: ["127.0.0.1:7001-7006:7001-7006"]
 
-  redis-sentinel: # redis+sentinel://127.0.0.1:26379,127.0.0.1:26380,127.0.0.1:26381/locks?wait_replicas=2
+  redis-sentinel: # redis+sentinel://127.0.0.1:26379,127.0.0.1:26380,127.0.0.1:26381/locks
     image: redis:8
     command:
       - bash

@@ -41,15 +41,23 @@ async fn main() {
     }
     let options = RedisOptions::default();
     let single = RedisServer::start();
+    let cache = RedisServer::start_with(&options.clone().with_settings(&[
+        "--maxmemory",
+        "1gb",
+        "--maxmemory-policy",
+        "volatile-lru",
+    ]));
     let cluster = RedisCluster::start(3, 0, NEVER, &options);
     let sentinel = RedisSentinels::start(0, NEVER, &options, &options);
     let replicated = RedisSentinels::start(2, NEVER, &options, &options);
     let mut clients = Vec::new();
     for (name, url) in [
         ("one server", single.url()),
+        ("one server, volatile-lru", cache.url()),
         ("cluster, three shards", cluster.url()),
         ("Sentinel", sentinel.url()),
         ("Sentinel, two replicas", replicated.url()),
+        ("the same, without waiting", format!("{}?allow_two_holders=failover", replicated.url())),
         ("the same, wait_replicas=2", format!("{}?wait_replicas=2", replicated.url())),
     ] {
         clients.push((name, Locks::new(RedisBackend::connect(&url.parse().unwrap()).await.unwrap()).unwrap()));

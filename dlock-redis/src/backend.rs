@@ -17,6 +17,7 @@ use futures_core::stream::BoxStream;
 use redis::Value;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio_util::task::AbortOnDropHandle;
 
 /// A client for locks in a Redis server or cluster. Clones share the same connections.
 ///
@@ -24,9 +25,11 @@ use std::time::Duration;
 ///
 /// | event | result |
 /// |---|---|
-/// | A Sentinel of another deployment gets the address of one of yours. | A running client warns, and ignores it. A new client follows the deployment with most of the URL's Sentinels that respond, and fails to connect if there is a tie. If only the other deployment's Sentinel responds, the client warns and follows that one, so two clients may hold a lock. |
+/// | A Sentinel of another deployment gets the address of one of yours. | A running client warns, and ignores it. A new client follows the deployment with most of the URL's Sentinels that respond, and fails to connect if there is a tie. It also fails if most of the URL's Sentinels are silent, and unknown to those that respond. If that holds for exactly half of them, it may only warn, so list three. |
 /// | A replica takes over. | A client that notices this repeats its recent releases on the new primary, at least the 1,024 with the longest hold times. |
 /// | Too few replicas confirm a write within a fifth of `op_timeout`. | With `wait_replicas`, the client undoes the grant or keeps the old deadline. It then retries, or reports `Unavailable`. |
+/// | The Sentinels or the other primaries don't hear a primary that lacks a replica. | Without `wait_replicas`, the client does the same after another two fifths of `op_timeout`. |
+/// | Someone deletes the key of a held lock that has a copy. | The next request restores it, as after an eviction. Use `dlock break`. |
 /// | A holder reaches a server that has restarted without its data. | The holder reports its lock as lost. It still sends a release when it gives up its guard, because a replica with the lock may take over. |
 /// | A cluster moves a lock's slot. | Holders keep renewing. Other calls for this lock wait until the slot has moved, for up to `op_timeout`. |
 /// | Valkey 9.1.0 runs `CLUSTER MIGRATESLOTS` while a second database has keys. | The server loses writes, also those of a plain `INCR`, so two clients may hold a lock. Move the slots with `CLUSTER SETSLOT` and `MIGRATE` instead. |
@@ -41,6 +44,7 @@ use std::time::Duration;
 /// | `{name}⇥fence` | The last token. It stays for five seconds after a release, and after the server's clock has passed the token. |
 /// | `{name}⇥queue`, `{name}⇥waiters` | the order and the settings of the waiters |
 /// | `{name}⇥withdrawn` | the ids of cancelled requests, of renewals of tickets, and a mark of their last step, so that a late request does no harm |
+/// | `{name}⇥copy` | The lock's value and expiry, on a server that may evict keys with a TTL. While it exists, neither this key nor the fence key has a TTL. |
 ///
 /// The braces are a hash tag, which keeps the keys of a lock in one slot of a cluster. If the name contains a `}`,
 /// these keys begin with `name⇥⇥`. If such a name has no hash tag of its own, a cluster with several shards gets a
@@ -51,6 +55,9 @@ use std::time::Duration;
 ///
 /// Stored metadata, such as the history of a job, is the string key `name⇥note` with the value `note|` and its text. It
 /// has no TTL.
+///
+/// After a start or a promotion, the first client that has waited for two seconds loads a script that does nothing.
+/// Later clients find it with `SCRIPT EXISTS`, and don't wait. After `SCRIPT FLUSH`, one client may wait again.
 ///
 /// A release grants the lock to the first waiter and notifies it, and the waiter confirms the grant. So the lock is
 /// idle for two round trips.
@@ -75,6 +82,8 @@ pub struct RedisBackend {
     connection: Arc<Connection>,
     lister: Lister,
     notes: Notes,
+    /// `None` for a client that only looks.
+    sweeper: Option<Arc<AbortOnDropHandle<Option<()>>>>,
 }
 
 // The trait objects for TLS hide that a caller's panic leaves the connection usable.
@@ -106,21 +115,25 @@ impl RedisBackend {
         ..Capabilities::BASE
     };
 
-    pub(crate) fn new(connection: Connection, catalog: Option<Arc<Catalog>>) -> Self {
+    pub(crate) fn new(connection: Connection, catalog: Option<Arc<Catalog>>, prefix: String) -> Self {
         let connection = Arc::new(connection);
         let lister = Lister { connection: connection.clone(), catalog };
-        Self { notes: Notes { connection: connection.clone(), lister: lister.clone() }, connection, lister }
+        let sweep = || tokio::spawn(crate::sweeper::run(Arc::downgrade(&connection), prefix));
+        let sweeper = (!connection.context.is_read_only).then(|| Arc::new(AbortOnDropHandle::new(sweep())));
+        Self { notes: Notes { connection: connection.clone(), lister: lister.clone() }, connection, lister, sweeper }
     }
 
-    async fn ask(&self, request: &Request, if_held: IfHeld, answer_by: Moment) -> Result<Answer> {
+    /// Also returns a moment before the request was sent.
+    async fn ask(&self, request: &Request, if_held: IfHeld, answer_by: Moment) -> Result<(Answer, Moment)> {
         let operation = Operation::Acquire { request: request.clone(), if_held };
-        let call = Call { key: request.key().clone(), id: request.holder(), operation };
-        Answer::read(request.key(), &self.connection.call(call, answer_by).await?)
+        let call = Call::new(request.key(), request.holder(), operation);
+        let (reply, sent) = self.connection.call_for_lease(call, answer_by).await?;
+        Ok((Answer::read(request.key(), &reply)?, sent))
     }
 
     async fn keep_parked(&self, request: &Request, parked: &Parked, by: Renewer) -> Result<bool> {
         let operation = Operation::Renew { ttl: request.ttl().get(), by };
-        let call = Call { key: request.key().clone(), id: parked.holder.clone(), operation };
+        let call = Call::new(request.key(), parked.holder.clone(), operation);
         Ok(self.connection.call(call, self.clock().now() + request.op_timeout()).await? != Value::Nil)
     }
 
@@ -166,8 +179,8 @@ impl LockBackend for RedisBackend {
     async fn try_acquire(&self, request: &Request) -> Result<Attempt> {
         let answer_by = self.clock().now() + request.op_timeout();
         loop {
-            let sent = self.clock().now();
-            return match self.ask(request, IfHeld::Return, answer_by).await? {
+            let (answer, sent) = self.ask(request, IfHeld::Return, answer_by).await?;
+            return match answer {
                 Answer::Granted { token, last_token } => {
                     Ok(Attempt::Acquired(RedisLease::new(self.connection.clone(), request, sent, token, last_token)))
                 }
@@ -191,8 +204,8 @@ impl LockBackend for RedisBackend {
         let mut polls = dlock_core::backend::backoff();
         // Ask the server at least once, even if the caller has already given up.
         while !(request.cancel().is_fired() && (last_seen.is_some() || request.was_queued())) {
-            let sent = clock.now();
-            let (lock, pause) = match self.ask(request, if_held, sent + request.op_timeout()).await? {
+            let (answer, sent) = self.ask(request, if_held, clock.now() + request.op_timeout()).await?;
+            let (lock, pause) = match answer {
                 Answer::Granted { token, last_token } => {
                     let lease = RedisLease::new(self.connection.clone(), request, sent, token, last_token);
                     return Ok(Attempt::Acquired(lease));
@@ -253,8 +266,7 @@ impl LockBackend for RedisBackend {
         // long.
         let operation = Operation::Remove { ignore_for: Ttl::DEFAULT.get() };
         // A failover does not repeat this call, because another program may use its id again.
-        Ok(self.connection.call(Call { key: key.clone(), id: holder.clone(), operation }, answer_by).await?
-            != Value::Nil)
+        Ok(self.connection.call(Call::new(key, holder.clone(), operation), answer_by).await? != Value::Nil)
     }
 
     fn can_park(&self) -> bool {
@@ -283,6 +295,9 @@ impl LockBackend for RedisBackend {
     }
 
     async fn close(&self) -> Result<()> {
+        if let Some(sweeper) = &self.sweeper {
+            sweeper.abort();
+        }
         self.connection.finish_releases().await;
         self.connection.close();
         Ok(())

@@ -4,6 +4,7 @@ use crate::backend::RedisBackend;
 use crate::connect::{driver, driver_that};
 use crate::connection::context::Context;
 use crate::connection::dialer::Dialer;
+use crate::connection::protections::Protections;
 use crate::connection::{Connection, Entry};
 use crate::credentials::{Credentials, Login};
 use crate::listing::catalog::Catalog;
@@ -40,19 +41,22 @@ pub struct RedisBuilder {
     dialer: Dialer,
     entry: Entry,
     op_timeout: Duration,
-    wait_replicas: u16,
+    protections: Protections,
     is_read_only: bool,
+    /// The prefix of the URL, which the client adds to each key.
+    prefix: String,
     pub(crate) catalog: Option<Arc<Catalog>>,
 }
 
 impl RedisBuilder {
-    fn new(dialer: Dialer, entry: Entry) -> Self {
+    fn new(dialer: Dialer, entry: Entry, protections: Protections) -> Self {
         Self {
             dialer,
             entry,
             op_timeout: LocksBuilder::OP_TIMEOUT,
-            wait_replicas: 0,
+            protections,
             is_read_only: false,
+            prefix: String::new(),
             catalog: None,
         }
     }
@@ -62,9 +66,10 @@ impl RedisBuilder {
     /// # Errors
     /// [`InvalidConfig`](dlock_core::ErrorKind::InvalidConfig) if the URL or a file is wrong.
     pub fn from_url(url: &StoreUrl) -> Result<Self> {
-        let (dialer, entry, wait_replicas) = crate::config::read(driver(), url)?;
+        let (dialer, entry, protections) = crate::config::read(driver(), url)?;
         let op_timeout = Config::op_timeout_of(url)?;
-        Ok(Self { op_timeout, wait_replicas, is_read_only: url.is_read_only(), ..Self::new(dialer, entry) })
+        let prefix = url.param("prefix").unwrap_or_default().to_owned();
+        Ok(Self { op_timeout, is_read_only: url.is_read_only(), prefix, ..Self::new(dialer, entry, protections) })
     }
 
     /// Takes the address, the database, the credentials and the TLS settings from a client of the `redis` crate. The
@@ -74,7 +79,7 @@ impl RedisBuilder {
     /// [`InvalidConfig`](dlock_core::ErrorKind::InvalidConfig) if the address is neither TCP nor a Unix socket.
     pub fn from_client(client: &Client) -> Result<Self> {
         let (dialer, address) = Dialer::of_client(client)?;
-        Ok(Self::new(dialer, Entry::Seeds(vec![address])))
+        Ok(Self::new(dialer, Entry::Seeds(vec![address]), Protections::of_environment()?))
     }
 
     /// Asks these Sentinels for the primary of `service`. The builder's own address is then unused, but its other
@@ -102,10 +107,10 @@ impl RedisBuilder {
         self
     }
 
-    /// A grant or a renewal counts only when this many replicas have it. The default is 0. The [crate
-    /// documentation](crate#replicas) explains the guarantee and its cost.
+    /// A grant or a renewal counts only when this many replicas have it. By default, a client of Sentinels or of a
+    /// cluster waits for all replicas that respond. The [crate documentation](crate#replicas) explains the difference.
     pub fn wait_replicas(mut self, replicas: u16) -> Self {
-        self.wait_replicas = replicas;
+        self.protections.wait_replicas = Some(replicas);
         self
     }
 
@@ -129,7 +134,7 @@ impl RedisBuilder {
                 tracing::warn!("the locks are in the URL's database 0, and not in that of the program's own client");
             }
             of_url.dialer = self.dialer.completed_by(of_url.dialer);
-            of_url.wait_replicas = of_url.wait_replicas.max(self.wait_replicas);
+            of_url.protections.wait_replicas = of_url.protections.wait_replicas.max(self.protections.wait_replicas);
             if matches!(self.entry, Entry::Sentinels(_)) {
                 of_url.entry = self.entry.clone();
             }
@@ -152,21 +157,21 @@ impl RedisBuilder {
         if self.op_timeout.is_zero() {
             return Err(Error::invalid_config("op_timeout is zero; use a duration such as 5s"));
         }
-        let context = Context::new(self.dialer, self.op_timeout, self.wait_replicas, self.is_read_only);
-        Ok(RedisBackend::new(Connection::open(context, self.entry).await?, self.catalog))
+        let context = Context::new(self.dialer, self.op_timeout, self.protections, self.is_read_only);
+        Ok(RedisBackend::new(Connection::open(context, self.entry).await?, self.catalog, self.prefix))
     }
 }
 
 impl fmt::Debug for RedisBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut debug = f.debug_struct("RedisBuilder");
-        debug.field("op_timeout", &self.op_timeout).field("wait_replicas", &self.wait_replicas).finish_non_exhaustive()
+        debug.field("op_timeout", &self.op_timeout).field("protections", &self.protections).finish_non_exhaustive()
     }
 }
 
 impl RedisBackend {
     /// Connects to a server, a cluster, or the primary that Sentinels name. The [crate documentation](crate#url) lists
-    /// the forms of the URL.
+    /// the forms of the URL. On a server that has just started or taken over, this takes up to two seconds.
     ///
     /// # Cancel safety
     /// Cancel-safe.
@@ -177,7 +182,7 @@ impl RedisBackend {
     ///   subscribe, publish or run scripts.
     /// - [`InvalidConfig`](dlock_core::ErrorKind::InvalidConfig): the URL is wrong, or leads to a replica or another
     ///   wrong kind of server. The error for a replica is [passing](dlock_core::Error::is_passing), because a failover
-    ///   may be its cause.
+    ///   may be its cause. A server that has a memory limit and an `allkeys-` policy is refused too.
     /// - [`Unsupported`](dlock_core::ErrorKind::Unsupported): the server lacks RESP3 or scripts.
     pub async fn connect(url: &StoreUrl) -> Result<Self> {
         RedisBuilder::from_url(url)?.connect().await

@@ -2,6 +2,7 @@
 
 use crate::connection::Entry;
 use crate::connection::dialer::Dialer;
+use crate::connection::protections::Protections;
 use crate::connection::tls::Tls;
 use crate::credentials::{Credentials, Login};
 use crate::error::from_redis;
@@ -13,8 +14,8 @@ use dlock_core::backend::input::Secret;
 use dlock_core::{Error, Result, StoreUrl};
 use redis::{ConnectionAddr, IntoConnectionInfo, RedisConnectionInfo};
 
-/// Parses a URL, and reads the files that it refers to. The number is `wait_replicas`.
-pub(crate) fn read(driver: Driver, given: &StoreUrl) -> Result<(Dialer, Entry, u16)> {
+/// Parses a URL, and reads the files that it refers to.
+pub(crate) fn read(driver: Driver, given: &StoreUrl) -> Result<(Dialer, Entry, Protections)> {
     let url = &driver.translate(given)?;
     let is_socket = url.hosts().is_empty();
     let is_sentinel = url.scheme().contains("sentinel") || url.param("service").is_some();
@@ -39,12 +40,7 @@ pub(crate) fn read(driver: Driver, given: &StoreUrl) -> Result<(Dialer, Entry, u
     } else {
         (Entry::Seeds(addresses(url, PORT)), primary_dialer(url, path, tls)?)
     };
-    let wait_replicas = url.param("wait_replicas").map_or(Ok(0), str::parse).map_err(|_| {
-        Error::invalid_config(
-            "the parameter wait_replicas is not a number of replicas; write wait_replicas=2, for example",
-        )
-    })?;
-    Ok((dialer, entry, wait_replicas))
+    Ok((dialer, entry, Protections::of_url(url)?))
 }
 
 fn addresses(url: &StoreUrl, port: u16) -> Vec<Address> {

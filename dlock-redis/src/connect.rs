@@ -28,7 +28,8 @@ use std::sync::Arc;
 /// # Permissions
 ///
 /// The crate's front page lists the usual permissions. Only a cluster needs `+cluster|slots` (in Redis 6.2, write
-/// `+cluster`). Without `+info`, the client can't warn of eviction. Permission to publish on `dlock:*` is not enough to
+/// `+cluster`). Without `+info`, the client can't refuse an `allkeys-` policy, and always keeps copies of its locks.
+/// With Sentinel or in a cluster, also grant `+wait` in Redis 6.2. Permission to publish on `dlock:*` is not enough to
 /// take a lock, because a message only prompts a waiter to ask again.
 ///
 /// A read-only user, as for `dlock ls`, `show`, `jobs` and `exporter`, needs `%R~billing/* %R~{billing/* +@read`,
@@ -42,7 +43,7 @@ use std::sync::Arc;
 ///
 /// | permission | with it, the client |
 /// |---|---|
-/// | `+sentinel\|master` | follows the newest failover instead of the majority, and lets a running failover finish before it closes |
+/// | `+sentinel\|master` | follows the newest failover instead of the majority, knows of replicas that are cut off, and lets a running failover finish before it closes |
 /// | `+sentinel\|sentinels` | also asks the Sentinels that the URL omits, and ignores those of other deployments |
 /// | `+sentinel\|myid` | also recognises a lone Sentinel of another deployment |
 /// | `+subscribe &+switch-master &+promoted-slave` | learns of a failover immediately instead of within a second |

@@ -1,15 +1,18 @@
 //! The findings of `dlock doctor`.
 
 use crate::connection::{Connection, NO_SLOT_MAP};
-use crate::error::unreachable_node;
-use crate::protocol::server_info::Info;
+use crate::error::{lacks_command, unreachable_node};
+use crate::protocol::server_info::{Eviction, Info};
 use crate::topology::address::Address;
 use crate::topology::cluster::Cluster;
+use dlock_core::__private::Risk;
 use dlock_core::{Diagnosis, Error, Moment, Result};
 use futures_util::future::join_all;
 use redis::aio::ConnectionLike;
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, SystemTime};
+
+const CHECK_POLICY: &str = "check that maxmemory-policy is noeviction or begins with volatile-";
 
 /// Reads the settings of every primary, and reports the worst of each.
 pub(crate) async fn diagnose(connection: &Connection) -> Result<Diagnosis> {
@@ -42,9 +45,6 @@ pub(crate) async fn diagnose(connection: &Connection) -> Result<Diagnosis> {
     }
     if let Some(sentinels) = connection.sentinels() {
         sentinels.reports(answer_by).await.judge(&mut diagnosis);
-        if context.wait_replicas == 0 {
-            check_partition(&mut diagnosis, setting(first.connection(), "min-replicas-to-write").await);
-        }
     }
     let infos = join_all(primaries.iter().map(|link| Info::ask(link.connection(), None))).await;
     match infos.into_iter().collect::<Option<Vec<_>>>() {
@@ -52,12 +52,10 @@ pub(crate) async fn diagnose(connection: &Connection) -> Result<Diagnosis> {
             check_eviction(&mut diagnosis, &infos);
             let policies = join_all(primaries.iter().map(|link| setting(link.connection(), "appendfsync"))).await;
             check_persistence(&mut diagnosis, &infos, policies.into_iter().collect());
-            check_replicas(&mut diagnosis, &infos, connection.context.wait_replicas);
+            let wait = redis::cmd("WAIT").arg(0).arg(1).exec_async(&mut first.connection()).await;
+            check_replicas(&mut diagnosis, &infos, connection, !wait.is_err_and(|error| lacks_command(&error)));
         }
-        None => diagnosis.unknown(
-            "eviction",
-            "the user may not run INFO; grant +info, or check that maxmemory-policy is noeviction",
-        ),
+        None => diagnosis.unknown("eviction", format!("the user may not run INFO; grant +info, or {CHECK_POLICY}")),
     }
     Ok(diagnosis)
 }
@@ -70,30 +68,17 @@ async fn silent(cluster: &Cluster, addresses: &BTreeSet<Address>, answer_by: Mom
     join_all(addresses.iter().map(ask)).await.into_iter().flatten().collect()
 }
 
-fn check_partition(diagnosis: &mut Diagnosis, min_replicas: Option<String>) {
-    match min_replicas.as_deref() {
-        Some("0") => diagnosis.warn(
-            "partition",
-            "a primary that is cut off keeps granting locks to clients that reach only its Sentinel; set \
-             min-replicas-to-write 1 on all servers, or wait_replicas in the URL",
-        ),
-        Some(_) => {
-            diagnosis.ok("partition", "a primary that is cut off from its replicas stops after min-replicas-max-lag")
-        }
-        None => diagnosis
-            .unknown("partition", "the user may not run CONFIG; check that min-replicas-to-write is at least 1"),
-    }
-}
-
 fn check_eviction(diagnosis: &mut Diagnosis, infos: &[Info]) {
-    match infos.iter().find_map(Info::eviction_risk) {
-        Some(risk) => diagnosis.warn("eviction", risk),
-        None if infos.iter().all(|info| info.get::<String>("maxmemory_policy").is_some()) => {
-            diagnosis.ok("eviction", "the server evicts no keys");
-        }
-        None => {
-            diagnosis.unknown("eviction", "the server does not report maxmemory-policy; check that it evicts no keys")
-        }
+    let evictions: Vec<_> = infos.iter().map(Info::eviction).collect();
+    if let Some(risk) = evictions.iter().find_map(Eviction::risk) {
+        diagnosis.warn("eviction", risk);
+    } else if evictions.contains(&Eviction::Unknown) {
+        diagnosis.unknown("eviction", format!("the server does not report maxmemory-policy; {CHECK_POLICY}"));
+    } else if evictions.iter().any(Eviction::needs_copies) {
+        let message = "held locks survive eviction; tickets and at_least survive only with maxmemory-policy noeviction";
+        diagnosis.ok("eviction", message);
+    } else {
+        diagnosis.ok("eviction", "the server evicts no keys");
     }
 }
 
@@ -107,8 +92,8 @@ fn check_persistence(diagnosis: &mut Diagnosis, infos: &[Info], fsync_policies: 
     match infos.iter().map(|info| info.get::<u8>("aof_enabled")).min().flatten() {
         Some(0) => diagnosis.warn(
             "persistence",
-            "a restart forgets held locks, and grants them again; set appendonly yes and appendfsync always, or check \
-             fencing tokens",
+            "a restart forgets job histories and held locks, and a holder that is paused or cut off learns of it too \
+             late; set appendonly yes and appendfsync always, or check fencing tokens",
         ),
         Some(_) => match fsync_policies.map(|policies| policies.iter().all(|policy| policy == "always")) {
             Some(true) => diagnosis.ok("persistence", "each grant is on disk before it counts"),
@@ -122,28 +107,46 @@ fn check_persistence(diagnosis: &mut Diagnosis, infos: &[Info], fsync_policies: 
     }
 }
 
-fn check_replicas(diagnosis: &mut Diagnosis, infos: &[Info], wait_replicas: u16) {
+fn check_replicas(diagnosis: &mut Diagnosis, infos: &[Info], connection: &Connection, can_wait: bool) {
     let counts = || infos.iter().filter_map(|info| info.get::<u16>("connected_slaves"));
     let (Some(fewest), Some(most)) = (counts().min(), counts().max()) else {
         return diagnosis.unknown("replicas", "the server does not report its replicas");
     };
-    if fewest < wait_replicas {
-        let message = format!(
-            "wait_replicas is {wait_replicas}, but a primary has {fewest} connected; start the missing replicas"
-        );
-        diagnosis.fail("replicas", message);
-    } else if most > wait_replicas {
-        let message = format!(
-            "a failover can grant a held lock again; check fencing tokens, or set wait_replicas={most} in the URL, \
-             with which holders lose their locks while fewer replicas are left, as after a failover"
-        );
-        diagnosis.warn("replicas", message);
-    } else if most == 0 {
-        diagnosis.ok("replicas", "the server has no replicas that could take over without the locks");
-    } else {
-        diagnosis.ok(
+    let protections = connection.context.protections;
+    let has_witness = connection.sentinels().is_some() || connection.cluster().is_some() && infos.len() > 2;
+    match protections.wait_replicas {
+        Some(wanted) if fewest < wanted => diagnosis.fail(
+            "replicas",
+            format!("wait_replicas is {wanted}, but a primary has {fewest} connected; start the missing replicas"),
+        ),
+        _ if most == 0 => diagnosis.ok("replicas", "the server has no replicas that could take over without the locks"),
+        Some(wanted) if most == wanted => diagnosis.ok(
             "replicas",
             "a grant or a renewal counts only when every replica has it, so locks stop while one is missing",
-        );
+        ),
+        Some(wanted) if has_witness => diagnosis.warn(
+            "replicas",
+            format!("with wait_replicas={wanted}, a partition can give a lock two holders; remove that parameter"),
+        ),
+        None if has_witness && protections.accepts_failover => diagnosis.warn(
+            "replicas",
+            format!("with {}, a partition can give a lock two holders; remove it", Risk::Failover.setting()),
+        ),
+        None if has_witness && !can_wait => diagnosis.warn(
+            "replicas",
+            "the user may not run WAIT, so a partition can undo the grants of its first 3 s; grant +wait",
+        ),
+        None if has_witness => diagnosis.ok(
+            "replicas",
+            "a grant or a renewal counts when every replica has it, or when the other servers still hear the primary",
+        ),
+        _ => diagnosis.warn(
+            "replicas",
+            format!(
+                "a client can't tell whether this primary has been replaced, so a partition can give a lock two \
+                 holders; use Sentinel or three shards, check fencing tokens, or set wait_replicas={most}, with which \
+                 locks stop while a replica is missing"
+            ),
+        ),
     }
 }

@@ -1,6 +1,7 @@
 //! Converts the Redis client's errors to [`Error`]s.
 
 use crate::topology::address::Address;
+use dlock_core::__private::Risk;
 use dlock_core::{Effect, Error, ErrorKind};
 use redis::{ErrorKind as Kind, RedisError, ServerErrorKind};
 use std::error::Error as StdError;
@@ -14,6 +15,8 @@ pub(crate) enum Failure {
 
 /// The code of the error for a write that too few replicas have confirmed.
 const UNREPLICATED: &str = "DLOCKREPLICAS";
+/// The same, if no witness has confirmed the write either.
+const CUT_OFF: &str = "DLOCKCUTOFF";
 /// The codes of the errors of `lock.lua`.
 pub(crate) const CORRUPT: &str = "DLOCKCORRUPT";
 pub(crate) const NEWER: &str = "DLOCKNEWER";
@@ -23,8 +26,8 @@ fn classify(error: &RedisError) -> (ErrorKind, Effect) {
     match (error.kind(), error.code()) {
         (_, Some("WRONGTYPE" | CORRUPT)) => (ErrorKind::Corrupt, Effect::NotApplied),
         (_, Some(NEWER | "NOPROTO")) => (ErrorKind::Unsupported, Effect::NotApplied),
-        (_, Some(UNREPLICATED)) => (ErrorKind::Unavailable, Effect::Unknown),
-        _ if unknown_command(error).is_some() => (ErrorKind::Unsupported, Effect::NotApplied),
+        (_, Some(UNREPLICATED | CUT_OFF)) => (ErrorKind::Unavailable, Effect::Unknown),
+        _ if unknown_command(error).is_some() || lacks_lua(error) => (ErrorKind::Unsupported, Effect::NotApplied),
         _ if is_about_the_database(error) => (ErrorKind::InvalidConfig, Effect::NotApplied),
         (_, Some("NOAUTH" | "WRONGPASS" | "NOPERM")) | (Kind::AuthenticationFailed, _) => {
             (ErrorKind::Unauthorized, Effect::NotApplied)
@@ -72,13 +75,23 @@ pub(crate) fn is_redirect(error: &RedisError) -> bool {
 }
 
 pub(crate) fn is_unreplicated(error: &RedisError) -> bool {
-    error.code() == Some(UNREPLICATED)
+    matches!(error.code(), Some(UNREPLICATED | CUT_OFF))
+}
+
+/// Whether the server could not answer at that moment, as while it loads its data or runs a slow script.
+pub(crate) fn is_passing_refusal(error: &RedisError) -> bool {
+    classify(error).0 == ErrorKind::Unavailable
 }
 
 /// Whether the server does not have a command, or the user may not run it.
 pub(crate) fn lacks_command(error: &RedisError) -> bool {
     let is_forbidden = error.code() == Some("NOPERM") && error.detail().is_some_and(|text| text.contains("to run the"));
-    is_forbidden || unknown_command(error).is_some()
+    is_forbidden || unknown_command(error).is_some() || lacks_lua(error)
+}
+
+/// In Valkey, Lua is a module that an operator can unload.
+fn lacks_lua(error: &RedisError) -> bool {
+    error.detail().is_some_and(|text| text.starts_with("Could not find scripting engine"))
 }
 
 /// The name of the command that the server does not know, in upper case.
@@ -142,7 +155,21 @@ pub(crate) fn from_redis(error: RedisError) -> Error {
             "a newer version of dlock has written this lock in a format that this version can't read; upgrade this \
              client"
         }
+        ErrorKind::Unsupported if lacks_lua(&error) => {
+            "the server does not run Lua scripts, which locks need; load its module lua"
+        }
         ErrorKind::Unsupported => NO_RESP3,
+        ErrorKind::Unavailable if error.code() == Some(CUT_OFF) => {
+            let message = format!(
+                "a replica lacks the write, and the primary may be cut off or replaced; restore its connections to the \
+                 replicas and to the Sentinels or other primaries, or accept the risk with {}",
+                Risk::Failover.setting()
+            );
+            return Error::new(kind, message).with_effect(effect).with_source(error);
+        }
+        ErrorKind::Unavailable if error.code() == Some("BUSY") => {
+            "a script of another program blocks the server; wait for it, or end it with SCRIPT KILL or FUNCTION KILL"
+        }
         ErrorKind::Unavailable if is_unreplicated(&error) => {
             "too few replicas have confirmed the write; start the missing replicas, or lower wait_replicas"
         }
@@ -164,8 +191,8 @@ pub(crate) fn from_redis(error: RedisError) -> Error {
         }
         ErrorKind::Unavailable => "the server did not answer, or can't serve requests now",
         ErrorKind::InvalidConfig if is_about_the_database(&error) => {
-            "the server does not have this database, and a cluster has only database 0; use ?prefix=name to separate \
-             locks"
+            "the server does not have this database, and a cluster has only database 0 unless Valkey's \
+             cluster-databases is larger; use ?prefix=name to separate locks"
         }
         ErrorKind::InvalidConfig => {
             "the server rejected the settings of the connection; check the parameters of the URL"
@@ -188,6 +215,8 @@ fn unauthorized(mut error: RedisError) -> Error {
     } else if lacks_command(&error) {
         "the user lacks a permission for a command; grant +@scripting +@read +@write +@fast +@pubsub +@connection \
          +scan +cluster|slots"
+    } else if says("to access database") {
+        "the user lacks a permission for the URL's database; add its number to the user's rule db=, or use another one"
     } else if says(" channel") {
         "the user lacks a permission for dlock's channels; grant &dlock:*"
     } else if says(" key") {
@@ -215,6 +244,10 @@ pub(crate) fn unreachable_node(address: &Address, cause: &Error) -> Error {
 
 pub(crate) fn unreplicated(detail: String) -> RedisError {
     redis::make_extension_error(UNREPLICATED.to_owned(), Some(detail))
+}
+
+pub(crate) fn cut_off() -> RedisError {
+    redis::make_extension_error(CUT_OFF.to_owned(), Some("too few other servers have heard the primary".to_owned()))
 }
 
 pub(crate) fn no_answer() -> RedisError {
@@ -264,6 +297,8 @@ mod tests {
             (server("TRYAGAIN"), ErrorKind::Unavailable, Effect::NotApplied),
             (server("DLOCKNEWER"), ErrorKind::Unsupported, Effect::NotApplied),
             (unreplicated(String::new()), ErrorKind::Unavailable, Effect::Unknown),
+            (cut_off(), ErrorKind::Unavailable, Effect::Unknown),
+            (server("BUSY"), ErrorKind::Unavailable, Effect::NotApplied),
             (server("ERR"), ErrorKind::Unexpected, Effect::Unknown),
             (
                 std::io::Error::from(std::io::ErrorKind::ConnectionRefused).into(),

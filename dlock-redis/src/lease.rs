@@ -71,19 +71,19 @@ impl RedisLease {
         ignore_for: Duration,
         request: &Request,
     ) -> Result<Option<Arc<Self>>> {
-        let sent = connection.clock().now();
+        let answer_by = connection.clock().now() + request.op_timeout();
         let mut step = 0;
-        let answer = loop {
+        let (answer, sent) = loop {
             let operation = Operation::Transfer { request: request.clone(), from: from.clone(), ignore_for, step };
-            let call = Call { key: request.key().clone(), id: request.holder(), operation };
-            let reply = connection.call(call, sent + request.op_timeout()).await?;
+            let call = Call::new(request.key(), request.holder(), operation);
+            let (reply, sent) = connection.call_for_lease(call, answer_by).await?;
             match read_step(&reply) {
                 // A reply that has come too late may show a step that still runs (rule P6).
-                Some(_) if connection.clock().now() >= sent + request.op_timeout() => {
+                Some(_) if connection.clock().now() >= answer_by => {
                     return Err(from_redis(no_answer()));
                 }
                 Some(last) => step = last,
-                None => break Answer::read(request.key(), &reply)?,
+                None => break (Answer::read(request.key(), &reply)?, sent),
             }
         };
         let Answer::Granted { token, last_token } = answer else { return Ok(None) };
@@ -130,7 +130,7 @@ impl RedisLease {
     }
 
     fn call(&self, operation: Operation) -> Call {
-        Call { key: self.key.clone(), id: self.id.clone(), operation }
+        Call::new(&self.key, self.id.clone(), operation)
     }
 }
 

@@ -17,6 +17,7 @@ mod lease;
 mod listing;
 mod notes;
 mod protocol;
+mod sweeper;
 mod topology;
 mod urls;
 

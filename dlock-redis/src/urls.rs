@@ -1,5 +1,6 @@
 //! The schemes and parameters of Redis URLs.
 
+use dlock_core::__private::Risk;
 use dlock_core::backend::{Driver, LockBackend, Parameter, PathKind, StoreTable};
 use dlock_core::{Result, StoreUrl};
 use futures_util::future::BoxFuture;
@@ -45,7 +46,11 @@ static TABLE: StoreTable = StoreTable::new("redis", BUILT_SCHEMES, PathKind::Num
             "wait_replicas",
             "How many replicas must have a grant, a renewal or a job's outcome before it counts.",
         )
-        .default("`0`"),
+        .default("with Sentinel or in a cluster, all that respond"),
+        Risk::parameter(
+            "Turns protections off: `restart` (no pause after a start), `eviction` (accept an `allkeys-` policy), \
+             `failover` (no wait for replicas, no pause after a promotion).",
+        ),
         Parameter::CA,
         Parameter::CERT,
         Parameter::KEY,

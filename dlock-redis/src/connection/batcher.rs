@@ -7,7 +7,9 @@
 use super::link::Link;
 use super::outbox::Waiting;
 use super::unsent::publish_unsent;
-use crate::error::{is_about_a_key, is_unknown_script, no_answer, runtime_ended, unreplicated};
+use crate::error::{
+    cut_off, is_about_a_key, is_passing_refusal, is_unknown_script, no_answer, runtime_ended, unreplicated,
+};
 use crate::listing::snapshot;
 use crate::protocol::call::{Call, Form, Operation, command};
 use dlock_core::Moment;
@@ -31,6 +33,8 @@ const FEWEST_IN_A_HALF: usize = 8;
 /// 2. the call's own `WAIT`,
 /// 3. if the call must be undone, the `WAIT` of a request that is ahead of the undo.
 const WAIT_SHARE: u32 = 5;
+/// Without `wait_replicas`, a longer `op_timeout` must not let a replica that hangs delay renewals for longer.
+const LONGEST_WAIT: Duration = Duration::from_secs(1);
 
 /// How long a renewal waits for others. The timer thread starts them one by one, so they are seldom ready to run at the
 /// same time.
@@ -51,13 +55,35 @@ type Batch = Vec<Waiting>;
 /// # Cancel safety
 /// If the future is dropped, the server may still carry out the call.
 pub(crate) async fn send(link: &Arc<Link>, call: &Arc<Call>, form: Form, answer_by: Moment) -> RedisResult<Value> {
+    let needs = link.needs();
+    let reply = send_or_gather(link, call, form, answer_by, needs.replicas > 0).await?;
+    // The call's own `WAIT` may have shown that a replica is missing.
+    if needs_replicas(call, &reply) && (needs.witness || link.needs().witness) {
+        Box::pin(link.ask_witness()).await?;
+    }
+    Ok(reply)
+}
+
+/// Every reply that grants nothing, and confirms no note, is nil or a list.
+fn needs_replicas(call: &Call, reply: &Value) -> bool {
+    call.may_need_replicas() && !matches!(reply, Value::Nil | Value::Array(_))
+}
+
+/// `waits` says whether requests end with `WAIT`.
+async fn send_or_gather(
+    link: &Arc<Link>,
+    call: &Arc<Call>,
+    form: Form,
+    answer_by: Moment,
+    waits: bool,
+) -> RedisResult<Value> {
     let Link { outbox, context, .. } = &**link;
     if context.is_read_only && matches!(call.operation, Operation::Inspect) {
         return Box::pin(look(link, call, form)).await;
     }
     let others = outbox.in_flight.fetch_add(1, Ordering::Relaxed);
     let _in_flight = InFlight(&outbox.in_flight);
-    if others == 0 && context.wait_replicas == 0 && form != Form::Asking && !call.renews_lease() {
+    if others == 0 && !(waits && call.may_need_replicas()) && form != Form::Asking && !call.renews_lease() {
         // Boxed to keep the futures of all other calls small.
         match Box::pin(send_alone(link, call, form)).await {
             Err(error) if is_unknown_script(&error) => Box::pin(load_scripts(link)).await?,
@@ -73,7 +99,7 @@ pub(crate) async fn send(link: &Arc<Link>, call: &Arc<Call>, form: Form, answer_
     };
     // If all calls went in one request, the client and the server would wait for each other in turn. With two halves,
     // both work.
-    let is_half = count >= FEWEST_IN_A_HALF && count == others.div_ceil(2) && context.wait_replicas == 0;
+    let is_half = count >= FEWEST_IN_A_HALF && count == others.div_ceil(2) && !waits;
     let gather = if call.renews_lease() {
         (count == 1).then_some(Gather::Renewals)
     } else if is_half {
@@ -89,7 +115,7 @@ pub(crate) async fn send(link: &Arc<Link>, call: &Arc<Call>, form: Form, answer_
 }
 
 async fn send_alone(link: &Link, call: &Call, form: Form) -> RedisResult<Value> {
-    let command = command(&link.context, link.is_cluster(), form, std::iter::once(call));
+    let command = command(link, form, std::iter::once(call));
     let reply = link.connection().send_packed_command(&command).await?;
     publish_unsent(link, reply).await.extract_error()
 }
@@ -112,7 +138,7 @@ async fn flush(link: Arc<Link>, gather: Gather) {
         Gather::ReadyTasks => yield_to_all().await,
         Gather::Renewals => context.clock.sleep(GATHER_RENEWALS).await,
     }
-    let _turn = if context.wait_replicas > 0 { Some(outbox.wait_in_flight.lock().await) } else { None };
+    let _turn = if link.needs().replicas > 0 { Some(outbox.wait_in_flight.lock().await) } else { None };
     let waiting = std::mem::take(&mut *locked(&outbox.waiting));
     let answer_by = waiting.iter().map(|one| one.answer_by).fold(context.answer_by(), Moment::max);
     let mut batches = batches(&link, waiting);
@@ -194,32 +220,50 @@ async fn exchange(link: &Link, batches: &[Batch]) -> RedisResult<(Vec<Value>, Re
             pipeline.cmd("ASKING");
         }
         let calls = batch.iter().map(|one| &*one.call);
-        pipeline.add_command(command(context, link.is_cluster(), batch[0].form, calls));
+        pipeline.add_command(command(link, batch[0].form, calls));
     }
     // `WAIT` confirms only the earlier writes of its own connection (rule D5).
-    let waits = context.wait_replicas > 0
-        && !context.is_read_only
-        && batches.iter().flatten().any(|one| one.call.may_need_replicas());
+    let wanted = link.needs().replicas;
+    let waits = wanted > 0 && !context.is_read_only && batches.iter().flatten().any(|one| one.call.may_need_replicas());
+    let mut wait_sent = None;
     if waits {
-        let limit = (context.op_timeout / WAIT_SHARE).as_millis().max(1);
-        pipeline.cmd("WAIT").arg(context.wait_replicas).arg(u64::try_from(limit).unwrap_or(u64::MAX));
+        let longest = if context.protections.follows_replicas() { LONGEST_WAIT } else { Duration::MAX };
+        let limit = (context.op_timeout / WAIT_SHARE).min(longest).as_millis().max(1);
+        pipeline.cmd("WAIT").arg(wanted).arg(u64::try_from(limit).unwrap_or(u64::MAX));
+        wait_sent = Some(context.clock.now());
     }
     let mut replies = link.connection().send_packed_commands(&pipeline, 0, pipeline.len()).await?.into_iter();
     let of_batches =
         batches.iter().filter_map(|batch| replies.nth(usize::from(batch[0].form == Form::Asking))).collect();
-    let replication = match replies.next() {
-        None if !waits => Ok(()),
-        Some(Value::Int(count)) if count >= context.wait_replicas.into() => Ok(()),
-        Some(Value::Int(count)) => Err(unreplicated(format!("{count} of {} confirmed in time", context.wait_replicas))),
-        other => Err(unreplicated(format!("WAIT returned {:?}", other.unwrap_or(Value::Nil)))),
-    };
+    let replication =
+        wait_sent.map_or(Ok(()), |sent| read_wait(link, replies.next().unwrap_or(Value::Nil), wanted, sent));
     Ok((of_batches, replication))
+}
+
+/// Fails if the writes in front of a `WAIT` can't count. If a witness may still confirm them, the link then needs one.
+fn read_wait(link: &Link, reply: Value, wanted: u16, sent: Moment) -> RedisResult<()> {
+    match (reply, link.context.protections.follows_replicas()) {
+        (Value::Int(count), _) if count >= wanted.into() => {}
+        (Value::Int(count), false) => return Err(unreplicated(format!("{count} of {wanted} confirmed in time"))),
+        (other, false) => return Err(unreplicated(format!("WAIT returned {other:?}"))),
+        (Value::Int(count), true) => link.replicas.report_shortfall(count.try_into().unwrap_or(0), sent),
+        (other, true) => match other.extract_error() {
+            Err(error) if is_passing_refusal(&error) || is_from_a_replica(&error) => return Err(cut_off()),
+            _ => link.replicas.do_without_wait(),
+        },
+    }
+    Ok(())
+}
+
+/// Whether a `WAIT` has failed because its server is no longer the primary.
+fn is_from_a_replica(error: &RedisError) -> bool {
+    matches!(error.code(), Some("UNBLOCKED" | "REDIRECT"))
+        || error.detail().is_some_and(|text| text.starts_with("WAIT cannot be used with"))
 }
 
 fn answer(batch: Batch, replies: Vec<Value>, replication: &RedisResult<()>) {
     for (one, reply) in batch.into_iter().zip(replies) {
-        // Every reply that grants nothing, and confirms no note, is nil or a list.
-        let needs_replicas = one.call.may_need_replicas() && !matches!(reply, Value::Nil | Value::Array(_));
+        let needs_replicas = needs_replicas(&one.call, &reply);
         let reply = reply.extract_error();
         let _ = one.reply.send(if needs_replicas && reply.is_ok() { replication.clone().and(reply) } else { reply });
     }
@@ -233,7 +277,7 @@ fn fail(batch: Batch, error: &RedisError) {
 
 async fn load_scripts(link: &Link) -> RedisResult<()> {
     let load = async |script: &redis::Script| script.load_async(&mut link.connection()).await;
-    tokio::try_join!(load(&link.context.script), load(&link.context.note_script)).map(drop)
+    tokio::try_join!(load(link.context.script(link.keeps_copies())), load(&link.context.note_script)).map(drop)
 }
 
 /// Counts a call as in flight until this value is dropped.

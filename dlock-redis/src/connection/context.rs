@@ -1,15 +1,18 @@
 //! [`Context`]: what all connections of a client share.
 
 use super::dialer::Dialer;
+use super::protections::Protections;
+use super::replicas::Witness;
 use super::subscription::Unsubscribed;
 use crate::early_renewals::EarlyRenewals;
 use crate::error::{from_redis, no_answer, runtime_ended};
+use crate::protocol::server_info::Eviction;
 use crate::topology::releases::Releases;
 use dlock_core::backend::{WaiterNotifier, random_id};
 use dlock_core::{Clock, Effect, Moment, Result};
 use redis::Script;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
 
@@ -20,9 +23,13 @@ pub(crate) struct Context {
     /// them.
     pub(crate) runtime: Handle,
     pub(crate) op_timeout: Duration,
-    /// How many replicas must have a grant or a renewal before it counts.
-    pub(crate) wait_replicas: u16,
-    pub(crate) script: Script,
+    pub(crate) protections: Protections,
+    /// Empty behind a single address, and if the client does not follow the replicas.
+    pub(crate) witness: OnceLock<Weak<dyn Witness>>,
+    /// The client's own messages that have come back through another node of a cluster.
+    pub(crate) echoes: WaiterNotifier,
+    /// The script for locks, without and with copies.
+    scripts: [OnceLock<Script>; 2],
     pub(crate) note_script: Script,
     /// Whether the client only looks, so that its user needs neither scripts nor channels.
     pub(crate) is_read_only: bool,
@@ -34,20 +41,22 @@ pub(crate) struct Context {
     pub(crate) early_renewals: Arc<EarlyRenewals>,
     /// Whether `connect` has succeeded. From then on, a server that is not fit for locks counts as an outage.
     pub(crate) has_connected: AtomicBool,
-    pub(crate) has_warned_of_eviction: AtomicBool,
+    has_warned_of_eviction: AtomicBool,
     pub(crate) has_advised_prefix: AtomicBool,
     pub(crate) is_closed: AtomicBool,
 }
 
 impl Context {
-    pub(crate) fn new(dialer: Dialer, op_timeout: Duration, wait_replicas: u16, is_read_only: bool) -> Self {
+    pub(crate) fn new(dialer: Dialer, op_timeout: Duration, protections: Protections, is_read_only: bool) -> Self {
         Self {
             dialer,
             clock: Clock::system(),
             runtime: Handle::current(),
             op_timeout,
-            wait_replicas,
-            script: Script::new(include_str!("../scripts/lock.lua")),
+            protections,
+            witness: OnceLock::new(),
+            echoes: WaiterNotifier::default(),
+            scripts: Default::default(),
             note_script: Script::new(include_str!("../scripts/note.lua")),
             is_read_only,
             channel: format!("dlock:{:016x}", random_id()),
@@ -59,6 +68,28 @@ impl Context {
             has_warned_of_eviction: AtomicBool::new(false),
             has_advised_prefix: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
+        }
+    }
+
+    pub(crate) fn script(&self, keeps_copies: bool) -> &Script {
+        let text = || format!("local COPIES = {keeps_copies} {}", include_str!("../scripts/lock.lua"));
+        self.scripts[usize::from(keeps_copies)].get_or_init(|| Script::new(&text()))
+    }
+
+    /// Lets these servers confirm the writes that a replica lacks, unless the user has chosen otherwise.
+    pub(crate) fn offer_witness(&self, witness: Weak<dyn Witness>) {
+        if self.protections.follows_replicas() && !self.is_read_only {
+            self.witness.get_or_init(|| witness);
+        }
+    }
+
+    /// Warns once of a server that may evict any key. Before `connect` has succeeded, it may still refuse the server.
+    pub(crate) fn report_eviction(&self, eviction: &Eviction) {
+        if let Some(risk) = eviction.risk()
+            && self.has_connected.load(Ordering::Relaxed)
+            && !self.has_warned_of_eviction.swap(true, Ordering::Relaxed)
+        {
+            tracing::warn!(error = %risk, "the Redis server may evict locks");
         }
     }
 

@@ -7,7 +7,10 @@ use crate::error::from_redis;
 use crate::topology::address::Address;
 use dlock_core::{Error, Result};
 use redis::io::tcp::socket2::TcpKeepalive;
-use redis::{AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, ProtocolVersion, PushInfo, RedisResult};
+use redis::{
+    AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, ProtocolVersion, PushInfo, RedisResult,
+    ServerErrorKind,
+};
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -102,7 +105,26 @@ impl Dialer {
     async fn try_login(&self, address: &Address, config: &AsyncConnectionConfig) -> Result<RedisResult<Socket>> {
         let redis = self.login.apply(self.settings.redis_settings().clone()).await?;
         let settings = self.settings.clone().set_redis_settings(redis);
-        Ok(Box::pin(self.open(address.clone(), settings, config)).await)
+        Ok(match Box::pin(self.open(address.clone(), settings.clone(), config)).await {
+            Err(error) if self.database() != 0 && error.kind() == ServerErrorKind::ResponseError.into() => {
+                Box::pin(self.open_and_select(address.clone(), settings, config)).await
+            }
+            opened => opened,
+        })
+    }
+
+    /// The `redis` crate drops the code of a refused `SELECT`, which tells a busy server from a missing permission. So
+    /// after such a refusal, the dialer sends that command itself.
+    async fn open_and_select(
+        &self,
+        address: Address,
+        settings: ConnectionInfo,
+        config: &AsyncConnectionConfig,
+    ) -> RedisResult<Socket> {
+        let redis = settings.redis_settings().clone().set_db(0);
+        let mut socket = self.open(address, settings.set_redis_settings(redis), config).await?;
+        redis::cmd("SELECT").arg(self.database()).exec_async(&mut socket.connection).await?;
+        Ok(socket)
     }
 
     async fn open(

@@ -3,16 +3,19 @@
 use super::context::Context;
 use super::heartbeat::Heartbeat;
 use super::outbox::Outbox;
+use super::pause::{Pause, Term};
+use super::replicas::Replicas;
 use super::socket::Socket;
 use super::subscription;
 use crate::error::{from_redis, lacks_command, needs_reconnect};
-use crate::protocol::server_info::{Hello, Info, ServerMode};
+use crate::protocol::server_info::{Eviction, Hello, Info, ServerMode};
 use crate::topology::address::Address;
+use crate::topology::echo;
 use dlock_core::{Error, HolderId, Moment, Result};
 use redis::aio::MultiplexedConnection;
 use redis::{PushInfo, PushKind, Script, Value};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -40,11 +43,20 @@ pub(crate) struct Link {
     pub(crate) opened_at: Moment,
     /// How long it took to open this connection.
     pub(crate) setup: Duration,
+    pub(super) term: Term,
+    pub(super) pause: Pause,
+    pub(super) has_reported_pause: AtomicBool,
+    pub(super) replicas: Replicas,
+    /// The server's policy when the connection was opened.
+    pub(super) eviction: Eviction,
+    pub(super) keeps_copies: AtomicBool,
     socket: Socket,
     pub(crate) heartbeat: Arc<Heartbeat>,
     _checks: Option<AbortOnDropHandle<()>>,
     /// Set if the server has refused the subscription.
     _subscribing: Option<AbortOnDropHandle<()>>,
+    _marking: Option<AbortOnDropHandle<()>>,
+    _monitor: Option<AbortOnDropHandle<Option<()>>>,
 }
 
 impl Link {
@@ -60,7 +72,11 @@ impl Link {
         let on_push = {
             let context = context.clone();
             let heartbeat = heartbeat.clone();
+            let address = address.clone();
             move |push: PushInfo| match (push.kind, push.data.as_slice()) {
+                (PushKind::Message, [_, Value::BulkString(message)]) if echo::is_probe(message) => {
+                    context.echoes.notify(&echo::id(&String::from_utf8_lossy(message), &address));
+                }
                 (PushKind::Message, [_, Value::BulkString(id)]) => {
                     heartbeat.record_reply(context.clock.now());
                     context.waiters.notify(&HolderId::from_store(String::from_utf8_lossy(id)));
@@ -71,9 +87,9 @@ impl Link {
         };
         let socket = context.dialer.dial(address, on_push).await?;
         let mut connection = socket.connection.clone();
-        let (server, memory, subscribed, has_commands) = tokio::join!(
+        let (server, info, subscribed, has_commands) = tokio::join!(
             Hello::ask(socket.connection.clone()),
-            Info::ask(socket.connection.clone(), Some("memory")),
+            Info::ask(socket.connection.clone(), None),
             async { if context.is_read_only { Ok(()) } else { connection.subscribe(&context.channel).await } },
             check_commands(context, socket.connection.clone()),
         );
@@ -84,11 +100,8 @@ impl Link {
             Err(refusal) => Some(subscription::repeat_after(refusal, context, socket.connection.clone())?),
         };
         has_commands?;
-        if let Some(risk) = memory.and_then(|memory| memory.eviction_risk())
-            && !context.has_warned_of_eviction.swap(true, Ordering::Relaxed)
-        {
-            tracing::warn!(error = %risk, "the Redis server may evict locks");
-        }
+        let eviction = info.as_ref().map_or(Eviction::Unknown, Info::eviction);
+        context.report_eviction(&eviction);
         let opened_at = context.clock.now();
         heartbeat.record_reply(opened_at);
         heartbeat.keep_warm(opened_at);
@@ -108,11 +121,37 @@ impl Link {
             outbox: Outbox::default(),
             opened_at,
             setup: opened_at.since(begun),
+            term: info.as_ref().map(Term::of).unwrap_or_default(),
+            pause: Pause::None,
+            has_reported_pause: AtomicBool::new(false),
+            replicas: Replicas::new(info.as_ref(), opened_at),
+            keeps_copies: AtomicBool::new(eviction.needs_copies()),
+            eviction,
             socket,
             heartbeat,
             _checks: (!context.is_read_only).then(|| AbortOnDropHandle::new(tokio::spawn(checks))),
             _subscribing,
+            _marking: None,
+            _monitor: None,
         })
+    }
+
+    /// Makes a new connection ready for calls.
+    pub(super) fn start(mut self, pause: Pause) -> Arc<Self> {
+        self._marking = pause.mark_later(&self);
+        self.pause = pause;
+        Arc::new_cyclic(|this| {
+            if !self.context.is_read_only {
+                let context = self.context.clone();
+                self._monitor = Some(AbortOnDropHandle::new(tokio::spawn(super::monitor::run(context, this.clone()))));
+            }
+            self
+        })
+    }
+
+    /// Whether held locks get a copy without a TTL (rule D13).
+    pub(crate) fn keeps_copies(&self) -> bool {
+        self.keeps_copies.load(Ordering::Relaxed)
     }
 
     pub(crate) fn connection(&self) -> MultiplexedConnection {
@@ -167,7 +206,7 @@ async fn check_commands(context: &Context, mut connection: MultiplexedConnection
     commands.cmd("SCRIPT").arg("LOAD").arg(SCRIPT);
     // Some services refuse a script without keys. A refusal of this key says nothing about the keys of the locks.
     commands.cmd("EVALSHA").arg(Script::new(SCRIPT).get_hash()).arg(1).arg(channel);
-    if context.wait_replicas > 0 {
+    if context.protections.wait_replicas > Some(0) {
         commands.cmd("WAIT").arg(0).arg(1);
     }
     let replies = connection.send_packed_commands(&commands, 0, commands.len()).await.map_err(from_redis)?;

@@ -8,8 +8,12 @@ pub(crate) mod context;
 pub(crate) mod dialer;
 mod heartbeat;
 pub(crate) mod link;
+mod monitor;
 pub(crate) mod node;
 mod outbox;
+mod pause;
+pub(crate) mod protections;
+pub(crate) mod replicas;
 pub(crate) mod socket;
 mod subscription;
 pub(crate) mod tls;
@@ -24,6 +28,7 @@ use crate::topology::releases::Released;
 use crate::topology::sentinel::{Sentinels, Watch};
 use crate::topology::slot_map::SlotMap;
 use context::Context;
+use dlock_core::__private::Risk;
 use dlock_core::backend::{backoff, first_success};
 use dlock_core::{Clock, Effect, Error, LockKey, Moment, Result};
 use futures_util::future::{join_all, try_join_all};
@@ -38,6 +43,9 @@ use tokio_util::task::AbortOnDropHandle;
 /// What a client does if its user may not read a cluster's slot map.
 pub(crate) const NO_SLOT_MAP: &str =
     "the user may not run CLUSTER SLOTS, so only the locks on this node work; grant +cluster|slots";
+
+/// The least time that `connect` gives the other primaries of a cluster. It goes on without those that hang.
+const OTHER_PRIMARIES: Duration = Duration::from_millis(250);
 
 /// Where a client begins its search for the servers.
 #[derive(Clone)]
@@ -79,6 +87,34 @@ impl Servers {
         }
     }
 
+    fn open_links(&self) -> Vec<Arc<Link>> {
+        match self {
+            Self::One(node) => Vec::from_iter(node.open_link()),
+            Self::Cluster(cluster) => cluster.open_links(),
+        }
+    }
+
+    /// Refuses a server that may evict any key (rule D13). Then waits out each pause, so that the first calls keep
+    /// their time limits (rule D12).
+    async fn admit(&self, context: &Context) -> Result<()> {
+        if let Self::Cluster(cluster) = self {
+            let setup = self.open_links().iter().map(|link| link.setup).max().unwrap_or_default();
+            let answer_by = context.clock.now() + (2 * setup).max(OTHER_PRIMARIES);
+            let nodes: Vec<_> = cluster.map().primaries.iter().map(|address| cluster.node(address)).collect();
+            join_all(nodes.iter().map(|node| node.link(answer_by))).await;
+        }
+        let links = self.open_links();
+        if let Some(risk) = links.iter().find_map(|link| link.eviction.risk())
+            && !context.protections.accepts_eviction
+        {
+            return Err(Error::invalid_config(format!("{risk}; {} accepts the risk", Risk::Eviction.setting())));
+        }
+        for link in links {
+            link.wait_out_pause(Moment::MAX).await?;
+        }
+        Ok(())
+    }
+
     async fn keep_repeating_releases(self, context: Arc<Context>) {
         while !context.is_closed.load(Ordering::Relaxed) {
             context.releases.due().await;
@@ -98,7 +134,7 @@ impl Servers {
         {
             let repeat = async |one: Released| {
                 let operation = Operation::Remove { ignore_for: Duration::ZERO };
-                let call = Arc::new(Call { key: one.key.clone(), id: one.id.clone(), operation });
+                let call = Arc::new(Call::new(&one.key, one.id.clone(), operation));
                 let has_failed = self.route(&call, context.answer_by()).await.is_err();
                 (has_failed && one.until > context.clock.now()).then_some(one)
             };
@@ -112,11 +148,16 @@ impl Servers {
 }
 
 impl Connection {
-    /// Connects within `op_timeout`. Checks that the server can keep locks, and that the user may run the commands.
+    /// Connects within `op_timeout`, plus the pause of a new server. Checks that the server can keep locks, and that
+    /// the user may run the commands.
     pub(crate) async fn open(context: Context, entry: Entry) -> Result<Self> {
         let context = Arc::new(context);
         let servers = context.within(context.answer_by(), Box::pin(find_servers(&context, entry))).await?;
+        if context.protections.applies_at_connect {
+            Box::pin(servers.admit(&context)).await?;
+        }
         context.has_connected.store(true, Ordering::Relaxed);
+        servers.open_links().iter().for_each(|link| context.report_eviction(&link.eviction));
         let _repeater = AbortOnDropHandle::new(tokio::spawn(servers.clone().keep_repeating_releases(context.clone())));
         Ok(Self { context, servers, _repeater })
     }
@@ -127,14 +168,25 @@ impl Connection {
 
     /// Returns the reply to a call, or a timeout error if there is no reply by `answer_by`.
     pub(crate) async fn call(&self, call: Call, answer_by: Moment) -> Result<Value> {
+        self.send(&Arc::new(call), answer_by).await
+    }
+
+    /// Like [`call`](Self::call), but also returns the moment from which a lease in the reply counts (rule V1).
+    pub(crate) async fn call_for_lease(&self, call: Call, answer_by: Moment) -> Result<(Value, Moment)> {
+        let begun = self.clock().now();
         let call = Arc::new(call);
-        match (self.servers.route(&call, answer_by).await, &call.operation) {
+        let reply = self.send(&call, answer_by).await?;
+        Ok((reply, call.resumed_at.get().copied().unwrap_or(begun)))
+    }
+
+    async fn send(&self, call: &Arc<Call>, answer_by: Moment) -> Result<Value> {
+        match (self.servers.route(call, answer_by).await, &call.operation) {
             (Ok(reply), _) => Ok(reply),
             // A failover could lose this grant, so nobody may use it. Undo it, or it would block other clients (rule
             // D5).
             (Err(Failure::Sent(error)), Operation::Acquire { request, .. }) if is_unreplicated(&error) => {
                 let operation = Operation::Remove { ignore_for: request.ttl().get() };
-                let undo = Arc::new(Call { key: call.key.clone(), id: call.id.clone(), operation });
+                let undo = Arc::new(Call::new(&call.key, call.id.clone(), operation));
                 let is_undone = Box::pin(self.servers.route(&undo, answer_by)).await.is_ok();
                 Err(from_redis(error).with_effect(if is_undone { Effect::NotApplied } else { Effect::Unknown }))
             }
@@ -155,8 +207,7 @@ impl Connection {
     /// failover.
     pub(crate) async fn release(&self, released: Released, ignore_for: Duration, answer_by: Moment) -> Result<bool> {
         let failovers = self.context.releases.failovers();
-        let call =
-            Call { key: released.key.clone(), id: released.id.clone(), operation: Operation::Remove { ignore_for } };
+        let call = Call::new(&released.key, released.id.clone(), Operation::Remove { ignore_for });
         let existed = self.call(call, answer_by).await? != Value::Nil;
         self.context.releases.add(released, failovers, self.clock().now());
         Ok(existed)
@@ -175,6 +226,11 @@ impl Connection {
         while context.releases.is_due() && context.clock.now() < answer_by {
             context.clock.timeout_at(answer_by, Box::pin(self.servers.repeat_releases(context))).await;
         }
+    }
+
+    /// The connections that the client has now. This opens none.
+    pub(crate) fn open_links(&self) -> Vec<Arc<Link>> {
+        self.servers.open_links()
     }
 
     pub(crate) fn sentinels(&self) -> Option<&Watch> {

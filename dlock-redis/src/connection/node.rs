@@ -4,12 +4,13 @@ use super::batcher;
 use super::context::Context;
 use super::heartbeat::IDLE;
 use super::link::Link;
-use crate::error::{Failure, needs_reconnect, no_answer};
+use super::pause::{Pause, Term};
+use crate::error::{Failure, from_redis, is_unreplicated, needs_reconnect, no_answer};
 use crate::protocol::call::{Call, Form, Operation};
 use crate::topology::address::Address;
 use crate::topology::sentinel::Watch;
 use dlock_core::backend::{SharedAttempt, locked};
-use dlock_core::{Error, ErrorKind, Moment, Result};
+use dlock_core::{Effect, Error, ErrorKind, Moment, Result};
 use futures_util::{FutureExt, TryFutureExt};
 use redis::{RedisResult, Value};
 use std::pin::pin;
@@ -50,6 +51,8 @@ struct State {
     /// The former `link`, until an attempt has checked it.
     doubtful: Option<Arc<Link>>,
     attempts: u64,
+    /// What the last connection has found.
+    last_term: Option<(Term, Pause)>,
 }
 
 impl Node {
@@ -72,6 +75,11 @@ impl Node {
         }
     }
 
+    /// The current connection, which may be idle or broken.
+    pub(crate) fn open_link(&self) -> Option<Arc<Link>> {
+        locked(&self.state).link.clone()
+    }
+
     fn is_former_primary(&self, link: &Link) -> bool {
         self.sentinels().is_some_and(|sentinels| !sentinels.is_primary(&link.address))
     }
@@ -86,6 +94,9 @@ impl Node {
                         self.context.releases.report_failover();
                     }
                 }
+                // The former primary has carried the call out, but only its successor counts.
+                Ok((link, Err(error)))
+                    if is_unreplicated(&error) && self.is_former_primary(&link) && call.is_repeatable() => {}
                 Ok((_, reply)) => return reply.map_err(Failure::Sent),
                 Err(error) => return Err(Failure::NotSent(error)),
             }
@@ -97,9 +108,42 @@ impl Node {
         if matches!(call.operation, Operation::Renew { .. }) {
             return Box::pin(self.renew(call, form, answer_by)).await;
         }
-        let link = self.link(answer_by).await?;
-        link.heartbeat.keep_warm(self.context.clock.now());
+        let mut link = self.link(answer_by).await?;
+        let now = self.context.clock.now();
+        link.heartbeat.keep_warm(now);
+        if call.may_grant() && (link.server.is_replica || !link.pause.is_over(now)) {
+            link = Box::pin(self.link_for_grants(link, answer_by)).await?;
+            call.resumed_at.get_or_init(|| self.context.clock.now());
+        }
         Ok(self.send_on(link, call, form, answer_by).await)
+    }
+
+    /// Returns a connection whose server has no pause (rule D12), or is a replica that will redirect the call.
+    async fn link_for_grants(self: &Arc<Self>, mut link: Arc<Link>, answer_by: Moment) -> Result<Arc<Link>> {
+        let context = &self.context;
+        let mut has_replaced = false;
+        loop {
+            match &link.pause {
+                // A replica of a cluster keeps its connections when it is promoted.
+                _ if link.server.is_replica => {
+                    if context.within(answer_by, link.still_works().map(Ok)).await? {
+                        return Ok(link);
+                    }
+                    self.drop_link(link.number);
+                }
+                pause if pause.is_over(context.clock.now()) => return Ok(link),
+                Pause::Unknown(refusal) => {
+                    let replace_at = link.opened_at + REPLACE_REFUSED_AFTER;
+                    if has_replaced || replace_at >= answer_by {
+                        return Err(from_redis(refusal.clone()).with_effect(Effect::NotApplied));
+                    }
+                    context.clock.sleep_until(replace_at).await;
+                    has_replaced = self.replace_refused(&link);
+                }
+                _ => link.wait_out_pause(answer_by).await?,
+            }
+            link = self.link(answer_by).await?;
+        }
     }
 
     /// A renewal does not pay for a check of the connection. If one is running, the server may only be slow, so a
@@ -212,10 +256,17 @@ impl Node {
             }
             Target::Primary(sentinels) => sentinels.open_primary(number, drop_link).boxed(),
         };
-        let link = context.within(context.answer_by(), opening).await.map_err(|error| self.as_outage(error))?;
+        let starting = async {
+            let link = opening.await?;
+            let last_term = locked(&self.state).last_term.clone();
+            let pause = Pause::find(&link, last_term).await;
+            locked(&self.state).last_term = Some((link.term.clone(), pause.clone()));
+            Ok(link.start(pause))
+        };
+        let link = context.within(context.answer_by(), starting).await.map_err(|error| self.as_outage(error))?;
         // Make all waiters repeat their requests, because they may have missed notifications (rule E5).
         context.waiters.notify_all();
-        Ok(Arc::new(link))
+        Ok(link)
     }
 
     /// After `connect` has succeeded, the settings are known to be right. A replica at the address or an outdated

@@ -1,7 +1,7 @@
 //! [`Lister`]: lists the locks and the notes of a database.
 
 pub(crate) mod catalog;
-mod scan;
+pub(crate) mod scan;
 pub(crate) mod snapshot;
 pub(crate) mod survey;
 

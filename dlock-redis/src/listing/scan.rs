@@ -5,7 +5,7 @@ use super::snapshot::{is_lock, server_time};
 use crate::connection::Connection;
 use crate::connection::link::Link;
 use crate::error::{from_redis, is_redirect, not_understood};
-use crate::protocol::keys::{NOTE, lock_of_fence};
+use crate::protocol::keys::{FENCE, NOTE, lock_of_helper};
 use crate::topology::slot_map::SlotMap;
 use dlock_core::{LockKey, Result, Ttl};
 use redis::{Cmd, Value};
@@ -127,7 +127,7 @@ impl Scan {
     }
 
     fn classify<'a>(&self, key: &'a str) -> Option<(&'a str, Found)> {
-        let (name, kind) = match (lock_of_fence(key), key.strip_suffix(NOTE)) {
+        let (name, kind) = match (lock_of_helper(key, FENCE), key.strip_suffix(NOTE)) {
             (Some(name), _) => (name, Kind::Lock),
             (_, Some(name)) => (name, Kind::Note),
             _ => (key, Kind::Unread),
@@ -249,7 +249,7 @@ fn advise_prefix(link: &Link) {
     }
 }
 
-fn escape(text: &str) -> String {
+pub(crate) fn escape(text: &str) -> String {
     let mut pattern = String::new();
     for character in text.chars() {
         if "*?[]\\".contains(character) {

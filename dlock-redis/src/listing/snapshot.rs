@@ -35,9 +35,12 @@ struct Entry {
 pub(crate) fn request(key: &LockKey, form: Form) -> Pipeline {
     let mut pipeline = redis::pipe();
     pipeline.cmd("GET").arg(key.as_str()).cmd("PTTL").arg(key.as_str());
-    for (name, helper, rest) in
-        [("GET", "fence", &[][..]), ("LRANGE", "queue", &["0", "-1"]), ("HGETALL", "waiters", &[])]
-    {
+    for (name, helper, rest) in [
+        ("GET", keys::FENCE, &[][..]),
+        ("GET", keys::COPY, &[]),
+        ("LRANGE", "queue", &["0", "-1"]),
+        ("HGETALL", "waiters", &[]),
+    ] {
         let mut command = redis::cmd(name);
         keys::write_helpers(&mut command, key.as_str(), &[helper], form == Form::Sharded);
         pipeline.add_command(command).arg(rest);
@@ -48,23 +51,27 @@ pub(crate) fn request(key: &LockKey, form: Form) -> Pipeline {
 
 /// Reads the replies to [`request`].
 pub(crate) fn read(key: &LockKey, replies: &Value) -> Result<LockInfo> {
-    let Some([value, Value::Int(left), fence, queue, entries, time]) = replies.as_sequence() else {
+    let Some([value, Value::Int(left), fence, copy, queue, entries, time]) = replies.as_sequence() else {
         return Err(refusal(CORRUPT, "the replies are incomplete"));
     };
-    let [value, fence] = [value, fence].map(|reply| parse::<Option<Vec<u8>>>(reply).flatten());
+    let [value, fence, copy] = [value, fence, copy].map(|reply| parse::<Option<Vec<u8>>>(reply).flatten());
     if value.iter().chain(&fence).any(|value| is_newer(value)) {
         return Err(refusal(NEWER, "the lock has a later format"));
     }
     let now = server_time(time).or_else(|| SystemTime::UNIX_EPOCH.elapsed().ok()).unwrap_or_default();
     let now = now.as_secs_f64() * 1e3;
     let mut info = LockInfo::free(key.clone());
-    if let Some(fence) = fence {
-        let token = String::from_utf8_lossy(fence.strip_suffix(b"|").unwrap_or(&fence)).parse();
+    if let Some(fence) = &fence {
+        let token = String::from_utf8_lossy(fence.strip_suffix(b"|").unwrap_or(fence)).parse();
         info.last_token = Some(FencingToken(token.map_err(|_| refusal(CORRUPT, "the fence is not a token"))?));
     }
     // -2 means that the key has just expired, and -1 that it has no expiry.
     if let Some(value) = value.filter(|_| *left != -2) {
         add_holders(&mut info, &value, u64::try_from(*left).ok(), now);
+    } else if let Some(copy) = copy
+        && matches!(fence.as_deref(), Some([b'0', b'0'..=b'9', ..]))
+    {
+        add_holders_of_copy(&mut info, &String::from_utf8_lossy(&copy), now);
     }
     let entries: HashMap<String, Vec<u8>> = parse(entries).unwrap_or_default();
     for id in parse::<Vec<String>>(queue).unwrap_or_default() {
@@ -76,6 +83,15 @@ pub(crate) fn read(key: &LockKey, replies: &Value) -> Result<LockInfo> {
         }
     }
     Ok(info)
+}
+
+/// The server may have evicted the lock's own key.
+fn add_holders_of_copy(info: &mut LockInfo, copy: &str, now: f64) {
+    if let [micros, duration, value] = copy.splitn(3, '|').collect::<Vec<_>>()[..]
+        && let (Ok(micros), Ok(duration)) = (micros.parse::<f64>(), duration.parse::<f64>())
+    {
+        add_holders(info, value.as_bytes(), Some(whole(micros / 1e3 + duration - now)), now);
+    }
 }
 
 fn add_holders(info: &mut LockInfo, value: &[u8], left: Option<u64>, now: f64) {

@@ -2,10 +2,12 @@
 
 use super::keys;
 use crate::connection::context::Context;
+use crate::connection::link::Link;
 use dlock_core::backend::Request;
-use dlock_core::{HolderId, LockKey, Mode};
+use dlock_core::{HolderId, LockKey, Mode, Moment};
 use redis::{Cmd, RedisWrite};
 use std::borrow::Cow;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 /// The top of `lock.lua` describes the operations and their arguments.
@@ -15,6 +17,8 @@ pub(crate) struct Call {
     /// The holder or waiter that the call applies to.
     pub(crate) id: HolderId,
     pub(crate) operation: Operation,
+    /// Set if the call had to wait for the end of a pause before it was sent.
+    pub(crate) resumed_at: OnceLock<Moment>,
 }
 
 #[derive(Debug)]
@@ -33,7 +37,7 @@ pub(crate) enum Operation {
         ignore_for: Duration,
     },
     /// Gives an exclusive lock from one holder to the call's id. Until `ignore_for` has passed, the server refuses late
-    /// acquire requests of that holder.
+    /// acquire requests of that holder. That time is zero for an adoption, and only then.
     Transfer {
         request: Request,
         from: HolderId,
@@ -42,6 +46,8 @@ pub(crate) enum Operation {
         step: u64,
     },
     Inspect,
+    /// Removes the copy of a lock that is no longer held.
+    Sweep,
     ReadNote,
     /// The arguments of `note.lua`.
     SwapNote {
@@ -90,14 +96,28 @@ impl Form {
 }
 
 impl Call {
+    pub(crate) fn new(key: &LockKey, id: HolderId, operation: Operation) -> Self {
+        Self { key: key.clone(), id, operation, resumed_at: OnceLock::new() }
+    }
+
     pub(crate) fn without_id(key: &LockKey, operation: Operation) -> Self {
-        Self { key: key.clone(), id: HolderId::from_store(""), operation }
+        Self::new(key, HolderId::from_store(""), operation)
+    }
+
+    /// Whether the caller may become a holder.
+    pub(crate) fn may_grant(&self) -> bool {
+        matches!(self.operation, Operation::Acquire { .. } | Operation::Transfer { ignore_for: Duration::ZERO, .. })
+    }
+
+    /// Whether a second request, after the reply to the first, has the same result.
+    pub(crate) fn is_repeatable(&self) -> bool {
+        !matches!(self.operation, Operation::SwapNote { .. } | Operation::Remove { .. })
     }
 
     /// Whether a reply may count only if the replicas have it (rule D5). A caller reads a note to learn whether its
     /// write has succeeded, so that read must wait too.
     pub(crate) fn may_need_replicas(&self) -> bool {
-        !matches!(self.operation, Operation::Remove { .. } | Operation::Inspect)
+        !matches!(self.operation, Operation::Remove { .. } | Operation::Inspect | Operation::Sweep)
     }
 
     fn is_for_note(&self) -> bool {
@@ -130,26 +150,25 @@ impl Call {
 }
 
 /// Builds the command that runs the script for these calls.
-pub(crate) fn command<'a>(
-    context: &Context,
-    is_cluster: bool,
-    form: Form,
-    calls: impl ExactSizeIterator<Item = &'a Call> + Clone,
-) -> Cmd {
-    const KEYS_PER_CALL: usize = 1 + keys::HELPERS.len();
+pub(crate) fn command<'a>(link: &Link, form: Form, calls: impl ExactSizeIterator<Item = &'a Call> + Clone) -> Cmd {
     const BYTES_PER_CALL: usize = 384;
+    let context = &*link.context;
+    let is_cluster = link.is_cluster();
+    let keeps_copies = link.keeps_copies();
+    let helpers = keys::helpers(keeps_copies);
+    let keys_per_call = 1 + helpers.len();
     if let Some(call) = calls.clone().next().filter(|call| call.is_for_note()) {
         return note_command(context, call);
     }
     let channel = context.channel.as_str();
-    let mut command = Cmd::with_capacity(4 + (KEYS_PER_CALL + 2) * calls.len(), 64 + BYTES_PER_CALL * calls.len());
-    command.arg("EVALSHA").arg(context.script.get_hash());
+    let mut command = Cmd::with_capacity(4 + (keys_per_call + 2) * calls.len(), 64 + BYTES_PER_CALL * calls.len());
+    command.arg("EVALSHA").arg(context.script(keeps_copies).get_hash());
     match calls.clone().next() {
         Some(first) if first.declares_all_keys(is_cluster, form) => {
-            command.arg(KEYS_PER_CALL * calls.len() + usize::from(is_cluster));
+            command.arg(keys_per_call * calls.len() + usize::from(is_cluster));
             for call in calls.clone() {
                 command.arg(call.key.as_str());
-                keys::write_helpers(&mut command, call.key.as_str(), &keys::HELPERS, form == Form::Sharded);
+                keys::write_helpers(&mut command, call.key.as_str(), helpers, form == Form::Sharded);
             }
             if is_cluster {
                 keys::write_helpers(&mut command, first.key.as_str(), &[keys::ABSENT], form == Form::Sharded);
@@ -193,6 +212,7 @@ pub(crate) fn command<'a>(
                 command.write_arg_fmt(format_args!("transfer|{ttl}|{}|{from}|{step}|{label}", millis(*ignore_for)));
             }
             Operation::Inspect => command.write_arg(b"inspect|0"),
+            Operation::Sweep => command.write_arg(b"sweep|0"),
             Operation::ReadNote | Operation::SwapNote { .. } => unreachable!("a note has a request of its own"),
         }
     }

@@ -4,8 +4,8 @@ use redis::{Cmd, RedisWrite};
 use std::io::Write;
 use std::sync::LazyLock;
 
-/// The keys that a lock has next to its own key, in the order in which `lock.lua` expects them.
-pub(crate) const HELPERS: [&str; 4] = ["fence", "queue", "waiters", "withdrawn"];
+pub(crate) const FENCE: &str = "fence";
+pub(crate) const COPY: &str = "copy";
 /// A key that never exists. A cluster runs no request with a missing key while the slot moves. Without this key, the
 /// script could begin in a moving slot, delete a key, and fail halfway.
 pub(crate) const ABSENT: &str = "absent";
@@ -15,6 +15,12 @@ pub(crate) const NOTE: &str = "\tnote";
 const SLOTS: u16 = 16_384;
 
 static CRC: crc::Crc<u16> = crc::Crc::<u16>::new(&crc::CRC_16_XMODEM);
+
+/// The keys that a lock has next to its own key, in the order in which `lock.lua` expects them.
+pub(crate) fn helpers(keeps_copies: bool) -> &'static [&'static str] {
+    const ALL: [&str; 5] = [FENCE, "queue", "waiters", "withdrawn", COPY];
+    if keeps_copies { &ALL } else { &ALL[..4] }
+}
 
 /// Adds the names of helper keys to a command. The braces keep all keys of a lock in one slot. A name that contains a
 /// closing brace may already have its own hash tag. If it has none, a cluster with several shards needs an invented
@@ -49,13 +55,14 @@ fn invent_tag(lock: &str) -> String {
     format!("{{{head}\t{end}}}")
 }
 
-/// The lock to which a fence key belongs, or `None` for any other key.
-pub(crate) fn lock_of_fence(key: &str) -> Option<&str> {
-    match key.strip_suffix("\t\tfence") {
+/// The lock to which a helper key of this kind belongs, or `None` for any other key.
+pub(crate) fn lock_of_helper<'a>(key: &'a str, helper: &str) -> Option<&'a str> {
+    let head = key.strip_suffix(helper)?;
+    match head.strip_suffix("\t\t") {
         // Only an invented tag has a tab.
         Some(tagged) if tagged.contains('\t') => Some(tagged.split_once('}')?.1),
         Some(lock) => Some(lock),
-        None => key.strip_prefix('{')?.strip_suffix("}\tfence"),
+        None => head.strip_prefix('{')?.strip_suffix("}\t"),
     }
 }
 
@@ -94,7 +101,7 @@ mod tests {
         for lock in ["a}b", "}", "{}", "a{}{b}", "}{"] {
             assert!(!has_one_slot(lock), "{lock}");
             let fence = format!("{}{lock}\t\tfence", invent_tag(lock));
-            assert_eq!((slot(&fence), lock_of_fence(&fence)), (slot(lock), Some(lock)));
+            assert_eq!((slot(&fence), lock_of_helper(&fence, FENCE)), (slot(lock), Some(lock)));
         }
     }
 

@@ -45,24 +45,62 @@ pub(crate) struct Info(InfoDict);
 
 impl Info {
     /// Returns `None` if the server does not answer, or the user may not ask.
-    pub(crate) async fn ask(mut connection: MultiplexedConnection, section: Option<&str>) -> Option<Self> {
-        redis::cmd("INFO").arg(section).query_async(&mut connection).await.ok().map(Self)
+    pub(crate) async fn ask(connection: MultiplexedConnection, section: Option<&str>) -> Option<Self> {
+        Self::read(connection, section).await.ok()
+    }
+
+    pub(crate) async fn read(mut connection: MultiplexedConnection, section: Option<&str>) -> RedisResult<Self> {
+        redis::cmd("INFO").arg(section).query_async(&mut connection).await.map(Self)
     }
 
     pub(crate) fn get<T: FromRedisValue>(&self, field: &str) -> Option<T> {
         self.0.get(field)
     }
 
-    /// Says why the server may evict locks, or returns `None` if it evicts nothing. All keys of a lock have a TTL, so
-    /// the `volatile-` policies remove them too.
-    pub(crate) fn eviction_risk(&self) -> Option<String> {
-        let policy = self.get::<String>("maxmemory_policy").filter(|policy| policy != "noeviction")?;
-        let has_limit = self.get::<u64>("maxmemory") != Some(0);
-        has_limit.then(|| {
-            format!(
-                "maxmemory-policy is {policy}, so a full server removes held locks and grants them again; set it to \
-                 noeviction"
-            )
-        })
+    /// How many replicas confirm writes. One that still loads its copy is online too, but has the offset 0.
+    pub(crate) fn followers(&self) -> u16 {
+        let is_unused = self.get::<u64>("master_repl_offset") == Some(0);
+        let follows = |line: &String| {
+            let has = |wanted| line.split(',').any(|field| field == wanted);
+            has("state=online") && (has("lag=0") || has("lag=1")) && (is_unused || !has("offset=0"))
+        };
+        (0..u16::MAX).map_while(|at| self.get(&format!("slave{at}"))).map(|line| u16::from(follows(&line))).sum()
+    }
+
+    pub(crate) fn eviction(&self) -> Eviction {
+        match self.get::<String>("maxmemory_policy") {
+            _ if self.get::<u64>("maxmemory") == Some(0) => Eviction::Never,
+            None => Eviction::Unknown,
+            Some(policy) if policy == "noeviction" => Eviction::Never,
+            Some(policy) if policy.starts_with("allkeys-") => Eviction::AnyKey(policy),
+            Some(policy) if policy.starts_with("volatile-") => Eviction::KeysWithTtl(policy),
+            Some(_) => Eviction::Unknown,
+        }
+    }
+}
+
+/// What a server removes when its memory is full. The text is its `maxmemory-policy`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Eviction {
+    Never,
+    KeysWithTtl(String),
+    AnyKey(String),
+    Unknown,
+}
+
+impl Eviction {
+    /// Whether a held lock needs a copy without a TTL (rule D13). Most managed services evict keys with a TTL, also
+    /// those that don't report it.
+    pub(crate) fn needs_copies(&self) -> bool {
+        matches!(self, Self::KeysWithTtl(_) | Self::Unknown)
+    }
+
+    /// Says why no client can protect a lock on this server, and what to do.
+    pub(crate) fn risk(&self) -> Option<String> {
+        let Self::AnyKey(policy) = self else { return None };
+        Some(format!(
+            "maxmemory-policy is {policy}, so a full server removes held locks and job histories; set it to noeviction \
+             or volatile-lru, or use another server"
+        ))
     }
 }

@@ -1,8 +1,10 @@
 -- The lock protocol for Redis. Each request carries one or more calls. If a call fails, the others still run. This is a script,
 -- because a MULTI transaction can't first check for waiters or for a cancelled request (rule R3).
 --
--- KEYS contains the five keys of each call's lock, in the order of the list below, and may end with a key that no call uses. A request
--- with a single call may instead contain only the lock's own key.
+-- The client defines COPIES in front of this text. It is true for a server that may evict keys with a TTL (rule D13).
+--
+-- KEYS contains the five keys of each call's lock, or six with COPIES, in the order of the list below. It may end with a key that no
+-- call uses. A request with a single call may instead contain only the lock's own key.
 --
 -- ARGV contains two arguments for each call: an id, and one of these operations:
 --   acquire|TTL|options    Takes the lock, or enters the queue if the options contain a channel.
@@ -15,12 +17,13 @@
 --                          late `acquire` calls of that holder for the duration. If the holder's last step has another mark, the reply
 --                          is {'step', that mark}, so that a late request can't take a ticket from a later step.
 --   inspect|0              Returns the holders and the waiters.
+--   sweep|0                Removes an outdated copy, and returns whether there was one.
 --
 -- Each id identifies one acquisition. Its options are "mode|tokens|channel|label". The mode is "exclusive", "shared", or a permit mode
 -- such as "permit:3". "tokens" is the number of fencing tokens for the lease. The server notifies the waiter on "channel". Times are
 -- in milliseconds. A fencing token is the grant time in microseconds or the last token plus one, whichever is larger.
 --
--- A lock named "a" uses the following keys. All of them have a TTL.
+-- A lock named "a" uses the following keys. All of them have a TTL, except a copy and the fence key beside it.
 --   a                   An exclusive lock: "id|token|last token|label".
 --                       A shared lock or permits: a prefix such as "~shared" or "~permit:3", and the holders as JSON. The prefix
 --                       has the smallest limit of the holders, and a holder with a larger one has the field "mode" (rule L2).
@@ -30,6 +33,10 @@
 --   {a}<tab>waiters     A hash that maps each waiter's id to its data as JSON.
 --   {a}<tab>withdrawn   A sorted set of the ids whose late requests must be ignored, each with its end. The end of "step:ID" is the
 --                       mark of the last step under the ticket ID.
+--   {a}<tab>copy        "time|TTL|value" of the last write of the key "a", with that time in microseconds. The script restores a missing
+--                       key from it. The copy counts only while the fence key's token has a leading zero. A client without COPIES
+--                       drops that zero whenever it removes a holder, so no copy undoes its release or its `break`. It can adopt a
+--                       ticket without writing the fence key, so a parked lock has no copy.
 --
 -- The script runs under Lua 5.1 (Redis, Valkey) and 5.4 (Dragonfly). In 5.4, `math.max` and `math.min` don't take text, and the numbers in
 -- JSON are floats, which `math.floor` turns into integers.
@@ -63,7 +70,7 @@ local keys, args = KEYS, ARGV
 if #keys == 1 then
   local key = keys[1]
   local prefix = find(key, '}', 1, true) and key .. '\t\t' or '{' .. key .. '}\t'
-  keys = {key, prefix .. 'fence', prefix .. 'queue', prefix .. 'waiters', prefix .. 'withdrawn'}
+  keys = {key, prefix .. 'fence', prefix .. 'queue', prefix .. 'waiters', prefix .. 'withdrawn', prefix .. 'copy'}
 end
 
 -- The server's time in microseconds, as text. Nil if the server refuses the command; `run` then reports that.
@@ -71,18 +78,22 @@ local now = try('TIME')
 now = now[1] and now[1] .. sub('00000' .. now[2], -6)
 
 -- The operation that was parsed last, and its parts. Most calls of a request have the same operation, so it is parsed only once.
-local parsed, usual_ttl, usual_tail
+local parsed, usual_ttl, usual_tail, usual_head
 
 -- A faster version of `run` that acquires and releases an exclusive lock without waiters. In all other cases, it changes nothing and
 -- returns nil.
-local function run_usual(key, fence_key, id, operation)
+local function run_usual(key, fence_key, copy_key, id, operation)
   if not now then return nil end
   if operation == 'remove|0' then
     local value = try('GET', key)
     local last = type(value) == 'string' and find(value, id, 1, true) == 1 and match(value, '^|%d+|(%d+)|', #id + 1)
     if not last or #last ~= #now then return nil end
     local fence = try('GET', fence_key)
-    if fence and (#fence ~= #last or fence > last) or try('DEL', key) ~= 1 then return nil end
+    if COPIES and fence == '0' .. last then
+      if type(try('DEL', key, copy_key)) ~= 'number' then return nil end
+    elseif fence and (#fence ~= #last or fence > last) or try('DEL', key) ~= 1 then
+      return nil
+    end
     try('SET', fence_key, last, 'PX', last > now and math.ceil((last - now) / 1000) + KEEP_TOKEN or KEEP_TOKEN)
     return true
   end
@@ -90,12 +101,17 @@ local function run_usual(key, fence_key, id, operation)
     local _, bar, ttl = find(operation, '^acquire|(%d+)|exclusive|1|')
     parsed, usual_ttl = operation, ttl
     usual_tail = ttl and '|' .. now .. '|' .. now .. sub(operation, (find(operation, '|', bar + 1, true)))
+    usual_head = COPIES and ttl and now .. '|' .. ttl .. '|'
   end
   local ttl = usual_ttl
   if not ttl then return nil end
   local fence = try('GET', fence_key)
   if fence and (#fence ~= #now or fence >= now) then return nil end
   if try('SET', key, id .. usual_tail, 'NX', 'GET', 'PX', ttl) then return nil end
+  if COPIES then
+    -- If the server refuses this command, `run` finds the lease, and writes its copy with others.
+    return try('MSET', copy_key, usual_head .. id .. usual_tail, fence_key, '0' .. now).ok and now
+  end
   -- If the TTL is shorter than KEEP_TOKEN, also store the token in the fence key. Compare the lengths of the two strings first, because
   -- converting text to a number is slow.
   if #ttl <= #KEEP_TOKEN and ttl - KEEP_TOKEN < 0 then try('SET', fence_key, now, 'PX', ttl + KEEP_TOKEN) end
@@ -103,7 +119,7 @@ local function run_usual(key, fence_key, id, operation)
 end
 
 -- Lua creates the functions below for each request, which would add a quarter to the cost of a single usual call.
-local reply = run_usual(keys[1], keys[2], args[1], args[2])
+local reply = run_usual(keys[1], keys[2], keys[6], args[1], args[2])
 if reply and #args == 2 then return reply end
 
 -- The channels and waiters whose notifications the server has refused. Nil if there are none.
@@ -135,14 +151,27 @@ local function read(key)
   return format and {err = 'DLOCKNEWER the lock has format ' .. format} or value
 end
 
--- Runs one call.
-local function run(key, fence_key, queue, waiters, withdrawn, id, name, ttl, options)
+-- Writes a lock's key again after an eviction. Returns its value, or false if the copy has expired.
+local function restore(key, copy_key, now)
+  local since, duration, value = match(tostring(try('GET', copy_key)), '^(%d+)|(%d+)|(.*)$')
+  local left = since and math.floor(since / 1000) + duration - now or 0
+  if left <= 0 then return false end
+  -- As the first write, `PEXPIRE` lets the script go on without free memory.
+  call('PEXPIRE', key, left)
+  call('SET', key, value, 'PX', left)
+  return value
+end
+
+-- Runs one call. `copy_key` is false without COPIES.
+local function run(key, fence_key, queue, waiters, withdrawn, copy_key, id, name, ttl, options)
   local max = math.max
   local time = call('TIME')
   local micros = time[1] * 1000000 + time[2]
   local now = math.floor(micros / 1000)
 
   local fence, value = name ~= 'keep' and read(fence_key), read(key)
+  local had_copy = copy_key and type(fence) == 'string' and find(fence, '^0%d')
+  if had_copy and not value then value = restore(key, copy_key, now) end
   -- The last token. It is 0 if the fence key is missing, and not a number if the fence key is corrupt or must not be used.
   local last = name ~= 'keep' and tonumber(match(tostring(fence or 0), '^(%d+)|?$'))
   -- The leases (keyed by id), the number of holders, and the lock mode.
@@ -299,6 +328,7 @@ local function run(key, fence_key, queue, waiters, withdrawn, id, name, ttl, opt
   end
 
   local function change()
+    if name == 'sweep' then return false end
     if name == 'renew' or name == 'keep' then
       if not leases[id] then return false end
       local may_shorten = options ~= 'step'
@@ -391,6 +421,14 @@ local function run(key, fence_key, queue, waiters, withdrawn, id, name, ttl, opt
   end
   local is_done, reply = pcall(change)
 
+  -- A lock gets its copy at a request of a running holder. The holders of a shared lock or of permits keep it when one of them leaves.
+  local has_copy = copy_key and last and last < TOO_LARGE and count > 0 and held_as ~= 'unknown'
+  if has_copy then
+    local is_adoption = name == 'transfer' and find(options, '^0|')
+    local is_running = name == 'acquire' or name == 'stay' or name == 'renew' and options == '' or is_adoption
+    has_copy = is_changed and is_running and leases[id] or had_copy and (not is_changed or held_as ~= 'exclusive')
+  end
+
   if is_changed and count == 0 then
     call('DEL', key)
   elseif is_changed then
@@ -404,10 +442,25 @@ local function run(key, fence_key, queue, waiters, withdrawn, id, name, ttl, opt
       text = table.concat({holder, lease.token, lease.last, lease.label}, '|')
     end
     call('SET', key, text, 'PX', duration)
+    if has_copy then call('SET', copy_key, string.format('%.0f|%.0f|', micros, duration) .. text) end
   end
+  if has_copy then
+    if is_changed or fence_duration > 0 then
+      call('SET', fence_key, '0' .. to_text(last) .. (call('EXISTS', queue, withdrawn) > 0 and '|' or ''))
+    end
+    if not is_done then error(reply, 0) end
+    return reply
+  end
+  -- A client without COPIES may have left a copy that no longer counts.
+  if name == 'sweep' and copy_key then
+    reply = call('DEL', copy_key) == 1
+  elseif had_copy then
+    call('DEL', copy_key)
+  end
+  if had_copy then fence_duration = max(fence_duration, tonumber(KEEP_TOKEN), call('PTTL', queue), call('PTTL', withdrawn)) end
   -- Without the fence key, the next token comes from the clock. So the key must stay until the clock has passed the last token (rule F1).
   local ahead = last and math.ceil((math.min(last, TOO_LARGE) - micros) / 1000) or 0
-  if ahead > 0 and name ~= 'inspect' and (fence_duration > 0 or ahead > USUAL_LEAD) then
+  if ahead > 0 and (fence_duration > 0 or ahead > USUAL_LEAD and name ~= 'inspect') then
     fence_duration = max(fence_duration, ahead + KEEP_TOKEN)
   end
   if last and fence_duration > 0 then
@@ -426,17 +479,18 @@ end
 local function run_other(at, id, operation)
   local key, fence_key, queue, waiters, withdrawn = keys[at], keys[at + 1], keys[at + 2], keys[at + 3], keys[at + 4]
   local name, ttl, options = match(operation, '^(%a+)|(%d+)|?(.*)$')
-  local is_done, result = pcall(run, key, fence_key, queue, waiters, withdrawn, id, name, tonumber(ttl), options)
+  local copy_key = COPIES and keys[at + 5]
+  local is_done, result = pcall(run, key, fence_key, queue, waiters, withdrawn, copy_key, id, name, tonumber(ttl), options)
   if is_done then return result end
   -- Redis errors begin with a code, such as WRONGTYPE. Lua errors have no such code, so add one.
   local text = type(result) == 'table' and result.err or result
   return {err = match(text, '^%u+ ') and text or 'ERR ' .. text}
 end
 
-local replies = {}
+local replies, keys_per_call = {}, COPIES and 6 or 5
 for i = 1, #args / 2 do
-  local at, id, operation = 5 * i - 4, args[2 * i - 1], args[2 * i]
-  if i > 1 then reply = run_usual(keys[at], keys[at + 1], id, operation) end
+  local at, id, operation = keys_per_call * (i - 1) + 1, args[2 * i - 1], args[2 * i]
+  if i > 1 then reply = run_usual(keys[at], keys[at + 1], keys[at + 5], id, operation) end
   replies[i] = reply or run_other(at, id, operation)
 end
 -- For a single call, return the reply itself, because this is faster than returning a table.

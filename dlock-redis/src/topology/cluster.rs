@@ -9,7 +9,7 @@ use super::slot_map::SlotMap;
 use crate::connection::context::Context;
 use crate::connection::link::Link;
 use crate::connection::node::{Node, Target};
-use crate::error::{Failure, from_redis, most_telling, needs_reconnect, unreachable_node};
+use crate::error::{Failure, from_redis, is_unreplicated, most_telling, needs_reconnect, unreachable_node};
 use crate::protocol::call::{Call, Form};
 use dlock_core::backend::{SharedAttempt, first_success, locked};
 use dlock_core::{Error, ErrorKind, Moment, Result};
@@ -27,7 +27,7 @@ const PAUSES: (Duration, Duration) = (Duration::from_millis(2), Duration::from_m
 const QUICK_REDIRECTS: u32 = 3;
 
 pub(crate) struct Cluster {
-    context: Arc<Context>,
+    pub(super) context: Arc<Context>,
     /// The addresses in the URL.
     seeds: Vec<Address>,
     state: Mutex<State>,
@@ -48,12 +48,14 @@ impl Cluster {
         let addresses = seeds.iter().map(|(address, _)| address.clone()).collect();
         let nodes = seeds.into_iter().collect();
         let state = State { map: Arc::new(map), nodes, refreshed_at: Moment::MIN, refreshes: 0 };
-        Arc::new(Self {
+        let this = Arc::new(Self {
             context: context.clone(),
             seeds: addresses,
             state: Mutex::new(state),
             refresh: SharedAttempt::default(),
-        })
+        });
+        context.offer_witness(Arc::<Self>::downgrade(&this));
+        this
     }
 
     pub(crate) fn map(&self) -> Arc<SlotMap> {
@@ -68,6 +70,11 @@ impl Cluster {
         let node = Node::new(&self.context, Target::Server(address.clone()));
         state.nodes.insert(address.clone(), node.clone());
         node
+    }
+
+    pub(crate) fn open_links(&self) -> Vec<Arc<Link>> {
+        let nodes: Vec<_> = locked(&self.state).nodes.values().cloned().collect();
+        nodes.iter().filter_map(|node| node.open_link()).collect()
     }
 
     /// The primary of a slot. If the slot has none, any server can say so.
@@ -99,6 +106,9 @@ impl Cluster {
                     continue;
                 }
             };
+            if is_unreplicated(&error) {
+                drop(self.refresh());
+            }
             let is_moving = matches!(error.code(), Some("ASK" | "TRYAGAIN"));
             if !is_moving && !needs_reconnect(&error) {
                 // A cluster that had one shard may have got more.

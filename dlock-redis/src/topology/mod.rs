@@ -3,6 +3,7 @@
 
 pub(crate) mod address;
 pub(crate) mod cluster;
+pub(crate) mod echo;
 pub(crate) mod releases;
 pub(crate) mod sentinel;
 pub(crate) mod slot_map;

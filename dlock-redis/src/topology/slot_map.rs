@@ -3,7 +3,7 @@
 use super::address::Address;
 use crate::connection::link::Link;
 use redis::{FromRedisValue, RedisResult, Value};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -12,6 +12,8 @@ pub(crate) struct SlotMap {
     ranges: Vec<(RangeInclusive<u16>, Address)>,
     pub(crate) primaries: BTreeSet<Address>,
     pub(crate) replicas: BTreeSet<Address>,
+    /// How many replicas each primary has.
+    pub(crate) replica_counts: BTreeMap<Address, u16>,
 }
 
 impl SlotMap {
@@ -43,6 +45,7 @@ impl SlotMap {
             {
                 map.primaries.insert(primary.clone());
                 map.replicas.extend(replicas.iter().filter_map(address));
+                map.replica_counts.insert(primary.clone(), replicas.len().try_into().unwrap_or(u16::MAX));
                 map.ranges.push((first..=last, primary));
             }
         }

@@ -3,10 +3,16 @@
 
 mod cluster;
 mod connections;
+mod eviction;
 mod example;
 mod format;
+mod healthy;
+mod holders;
 mod neighbours;
 mod notes;
+#[cfg(target_os = "linux")]
+mod partitions;
+mod pauses;
 mod replicas;
 mod restarts;
 mod revoked;

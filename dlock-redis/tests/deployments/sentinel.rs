@@ -71,9 +71,14 @@ async fn holders_and_waiters_follow_a_planned_failover() {
     let next = waiter.await.unwrap().unwrap();
     assert!(deployment.servers[1].command(&["GET", "k"]).contains(&next.token().to_string()) && next.token() > token);
 
-    // Without any Sentinel, a client keeps its primary.
-    deployment.sentinels.iter_mut().for_each(RedisServer::kill);
     next.release().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_any_sentinel_a_client_keeps_a_primary_that_all_replicas_follow() {
+    let mut deployment = RedisSentinels::start(1, NEVER, &RedisOptions::default(), &RedisOptions::default());
+    let locks = connect(&deployment.url()).await;
+    deployment.sentinels.iter_mut().for_each(RedisServer::kill);
     let guard = locks.lock("k").ttl(Duration::from_secs(3)).acquire().await.unwrap();
     renewed(&guard).await;
 }
@@ -182,7 +187,7 @@ async fn client_does_not_believe_a_stranger_at_a_reused_address() {
     let stranger = &mut deployment.sentinels[2];
     let monitor = format!("sentinel monitor locks 127.0.0.1 {} 1\nsentinel config-epoch locks 1\n", other.port());
     stranger.restart_sentinel(&monitor);
-    let _held = connect(&urls[0]).await.lock("invoice").acquire().await.unwrap();
+    let held = connect(&urls[0]).await.lock("invoice").acquire().await.unwrap();
     // A client that starts now has the stranger in its URL from the beginning.
     clients.push(connect(&url_of(&[reused, first, second])).await);
     for locks in &clients[1..] {
@@ -197,6 +202,14 @@ async fn client_does_not_believe_a_stranger_at_a_reused_address() {
     }
     assert_eq!(other.command(&["DBSIZE"]), "0");
     refused(&url_of(&[first, reused]), ErrorKind::Unavailable, "different deployments").await;
+
+    // A new client reaches only the stranger.
+    deployment.sentinels[..2].iter_mut().for_each(RedisServer::kill);
+    for ports in [&[first, second, reused][..], &[first, reused]] {
+        refused(&url_of(ports), ErrorKind::Unavailable, "may be of another deployment").await;
+    }
+    let careless = connect(&(url_of(&[first, second, reused]) + "?allow_two_holders=failover")).await;
+    assert!(careless.lock("invoice").try_acquire().await.unwrap().is_some() && held.is_valid());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -222,6 +235,8 @@ async fn client_does_not_believe_a_sentinel_that_has_missed_a_failover() {
     let known = format!("sentinel known-sentinel locks 127.0.0.1 {} {member}", free_port());
     let outdated = [(); 2].map(|()| sentinel_of(&former, &known));
     blocking(|| deployment.fail_over());
+    // The client reaches only one Sentinel that hears the new primary, so its writes need the replica.
+    blocking(|| deployment.wait_until_healthy());
     let ports = [&outdated[0], &deployment.sentinels[2], &outdated[1]].map(RedisServer::port);
     // Even a majority is wrong if its epoch is older.
     let locks = connect(&dlock_fixtures::ClusterKind::Sentinel.url_at(&ports)).await;
@@ -233,8 +248,7 @@ async fn client_does_not_believe_a_sentinel_that_has_missed_a_failover() {
     })
     .await;
     let findings = locks.backend().diagnose().await.unwrap().findings;
-    for (topic, words) in [("sentinels", ports[0].to_string()), ("partition", "min-replicas-to-write".to_owned())] {
-        let finding = findings.iter().find(|finding| finding.topic == topic).unwrap();
-        assert!(finding.severity == dlock_core::Severity::Warning && finding.message.contains(&words), "{finding:?}");
-    }
+    let finding = findings.iter().find(|finding| finding.topic == "sentinels").unwrap();
+    assert_eq!(finding.severity, dlock_core::Severity::Warning);
+    assert!(finding.message.contains(&ports[0].to_string()), "{finding:?}");
 }

@@ -3,7 +3,7 @@
 use crate::*;
 use dlock_core::Severity;
 use dlock_core::backend::LockBackend;
-use dlock_fixtures::warnings;
+use dlock_fixtures::{RedisCluster, needed};
 use dlock_redis::RedisBackend;
 use futures_util::TryStreamExt;
 
@@ -34,17 +34,51 @@ async fn the_wrong_kind_of_server_is_named() {
     refused(&primary.url(), ErrorKind::Unauthorized, "evalsha").await;
 }
 
-#[tokio::test]
-async fn a_server_that_may_evict_locks_gets_a_warning() {
-    // No other test uses this policy.
-    let seen = || warnings::count("maxmemory-policy is volatile-lru");
-    assert_eq!(seen(), 0);
-    for (limit, expected) in [("0", 0), ("64mb", 1)] {
-        let server =
-            start(&["--maxmemory", limit, "--maxmemory-policy", "volatile-lru", "--rename-command", "CONFIG", ""]);
-        connect(&server.url()).await;
-        assert_eq!(seen(), expected);
+#[tokio::test(flavor = "multi_thread")]
+async fn script_that_blocks_the_server_is_an_outage_in_every_database() {
+    let server = start(&["--lua-time-limit", "10"]);
+    let mut other = raw(&server);
+    other.send_packed_command(&redis::cmd("EVAL").arg("while true do end").arg(0).get_packed_command()).unwrap();
+    eventually("the server is blocked", async || server.command(&["PING"]).starts_with("BUSY")).await;
+    for database in ["", "/1"] {
+        refused(&(server.url() + database), ErrorKind::Unavailable, "a script of another program blocks").await;
     }
+    server.expect_ok(&["SCRIPT", "KILL"]);
+    eventually("the server serves again", async || server.command(&["PING"]) == "PONG").await;
+    refused(&(server.url() + "/99"), ErrorKind::InvalidConfig, "does not have this database").await;
+    server.expect_ok(&["ACL", "SETUSER", "default", "-select"]);
+    refused(&(server.url() + "/1"), ErrorKind::Unauthorized, "+@connection").await;
+}
+
+fn valkey() -> RedisOptions {
+    RedisOptions { program: Some(needed("valkey-server").into()), ..RedisOptions::default() }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: needs Valkey"]
+async fn valkey_names_a_forbidden_database_and_unloaded_lua() {
+    let server = RedisServer::start_with(&valkey().with_settings(&["--enable-module-command", "yes"]));
+    server.expect_ok(&["ACL", "SETUSER", "default", "db=0,2"]);
+    refused(&(server.url() + "/1"), ErrorKind::Unauthorized, "permission for the URL's database").await;
+    let locks = connect(&(server.url() + "/2")).await;
+    locks.lock("k").acquire().await.unwrap().release().await.unwrap();
+    server.expect_ok(&["MODULE", "UNLOAD", "lua"]);
+    eventually("Lua is gone", async || !server.command(&["MODULE", "LIST"]).contains("lua")).await;
+    refused(&server.url(), ErrorKind::Unsupported, "does not run Lua scripts").await;
+    check_error(&locks.lock("k").try_acquire().await.unwrap_err(), ErrorKind::Unsupported, "does not run Lua scripts");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: needs Valkey"]
+async fn each_database_of_a_valkey_cluster_has_its_own_locks() {
+    let cluster = RedisCluster::start(3, 0, PATIENCE, &valkey().with_settings(&["--cluster-databases", "2"]));
+    let clients = [connect(&cluster.url()).await, connect(&(cluster.url() + "/1")).await];
+    for key in ["a", "b", "c"] {
+        let _guard = clients[1].lock(key).acquire().await.unwrap();
+        assert!(clients[0].lock(key).try_acquire().await.unwrap().is_some());
+    }
+    check_same_locks(&clients[1], &(cluster.url() + "/1")).await;
+    refused(&(cluster.url() + "/2"), ErrorKind::InvalidConfig, "cluster-databases").await;
 }
 
 async fn findings(url: &str) -> Vec<(&'static str, Severity)> {
@@ -69,7 +103,8 @@ async fn the_diagnosis_names_risky_settings() {
     let _replica = start(&["--replicaof", "127.0.0.1", &risky.port().to_string()]);
     eventually("the replica follows", async || risky.is_replicating(1)).await;
     for (wait_replicas, severity) in [(0, Warning), (1, Ok), (2, Failure)] {
-        let found = findings(&format!("{}?wait_replicas={wait_replicas}", risky.url())).await;
+        let found =
+            findings(&format!("{}?allow_two_holders=eviction&wait_replicas={wait_replicas}", risky.url())).await;
         assert_eq!(found[1..], [("eviction", Warning), ("persistence", Warning), ("replicas", severity)]);
     }
 }
@@ -114,7 +149,11 @@ async fn scripts_declare_every_key_and_need_only_the_documented_rights() {
             }
             "TIME" | "PUBLISH" => {}
             _ if line.contains(" lua]") => {
-                let keys = if words[0] == "EXISTS" { &words[1..] } else { &words[1..2] };
+                let keys = match words[0].as_str() {
+                    "EXISTS" | "DEL" => words[1..].to_vec(),
+                    "MSET" => words[1..].iter().step_by(2).cloned().collect(),
+                    _ => words[1..2].to_vec(),
+                };
                 assert!(keys.iter().all(|key| declared.contains(key)), "{line} is not among {declared:?}");
                 checked += 1;
             }

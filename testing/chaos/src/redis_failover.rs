@@ -21,15 +21,18 @@ const REPLICAS: usize = 2;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Deployment {
     is_cluster: bool,
-    wait_replicas: usize,
+    /// The query of the URL.
+    parameters: &'static str,
 }
 
-/// The deployments by name. Those without `wait_replicas` are controls, in which the checker must find two holders.
-pub(crate) const DEPLOYMENTS: [(&str, Deployment); 4] = [
-    ("redis-sentinel", Deployment { is_cluster: false, wait_replicas: REPLICAS }),
-    ("redis-cluster", Deployment { is_cluster: true, wait_replicas: REPLICAS }),
-    ("redis-sentinel-control", Deployment { is_cluster: false, wait_replicas: 0 }),
-    ("redis-cluster-control", Deployment { is_cluster: true, wait_replicas: 0 }),
+/// The deployments by name. Those that accept the risk are controls, in which the checker must find two holders.
+pub(crate) const DEPLOYMENTS: [(&str, Deployment); 6] = [
+    ("redis-sentinel", Deployment { is_cluster: false, parameters: "" }),
+    ("redis-cluster", Deployment { is_cluster: true, parameters: "" }),
+    ("redis-sentinel-wait", Deployment { is_cluster: false, parameters: "?wait_replicas=2" }),
+    ("redis-cluster-wait", Deployment { is_cluster: true, parameters: "?wait_replicas=2" }),
+    ("redis-sentinel-control", Deployment { is_cluster: false, parameters: "?allow_two_holders=failover" }),
+    ("redis-cluster-control", Deployment { is_cluster: true, parameters: "?allow_two_holders=failover" }),
 ];
 
 impl Deployment {
@@ -45,9 +48,9 @@ impl Deployment {
 
     /// The URL for a Sentinel or a cluster node at this port. Clients reach the primaries directly.
     pub(crate) fn url(self, port: u16) -> String {
-        let Self { is_cluster, wait_replicas } = self;
+        let Self { is_cluster, parameters } = self;
         let (variant, service) = if is_cluster { ("", "") } else { ("+sentinel", RedisSentinels::SERVICE) };
-        format!("redis{variant}://127.0.0.1:{port}/{service}?wait_replicas={wait_replicas}")
+        format!("redis{variant}://127.0.0.1:{port}/{service}{parameters}")
     }
 }
 

@@ -59,7 +59,7 @@ pub static STORES: LazyLock<Vec<Store>> = LazyLock::new(|| {
 });
 
 /// The stores that run only if they are named, because each of their server faults is a slow failover.
-static FAILOVERS: LazyLock<[Store; 4]> = LazyLock::new(|| {
+static FAILOVERS: LazyLock<[Store; 6]> = LazyLock::new(|| {
     DEPLOYMENTS.map(|(name, deployment)| Store {
         name,
         loses_leases: LosesLeases::Never,
@@ -152,17 +152,12 @@ impl Store {
     }
 }
 
-/// Each URL begins with another machine. Redis promises exclusion only if every replica confirms each grant.
+/// Each URL begins with another machine.
 fn sick_url(kind: ClusterKind, ports: &[u16]) -> String {
     static URLS: AtomicUsize = AtomicUsize::new(0);
     let mut rotated = ports.to_vec();
     rotated.rotate_left(URLS.fetch_add(1, Ordering::Relaxed) % ports.len());
-    let parameters = match kind {
-        ClusterKind::Sentinel => "wait_replicas=2",
-        ClusterKind::RedisCluster => "wait_replicas=1",
-        _ => "",
-    };
-    with_parameters(&kind.url_at(&rotated), parameters)
+    kind.url_at(&rotated)
 }
 
 fn lock_file(folder: &Path) -> String {

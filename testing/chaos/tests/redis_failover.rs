@@ -1,4 +1,5 @@
-//! With `wait_replicas`, failovers of Redis must cause no violations. Without it, the checker must find two holders.
+//! With the default URL, failovers of Redis must cause no violations. With `allow_two_holders=failover`, the checker
+//! must find two holders.
 
 use dlock_chaos::check::History;
 use dlock_chaos::history::WorkerEvent;
@@ -63,12 +64,12 @@ fn check(store: &str) {
 
 #[test]
 #[ignore = "full: ten failovers take minutes"]
-fn wait_replicas_prevents_two_holders_with_sentinel() {
+fn default_url_prevents_two_holders_with_sentinel() {
     check("redis-sentinel");
 }
 
 #[test]
 #[ignore = "full: ten failovers take minutes"]
-fn wait_replicas_prevents_two_holders_in_a_cluster() {
+fn default_url_prevents_two_holders_in_a_cluster() {
     check("redis-cluster");
 }

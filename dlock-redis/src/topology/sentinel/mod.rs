@@ -10,10 +10,12 @@ mod reports;
 use crate::connection::context::Context;
 use crate::connection::dialer::Dialer;
 use crate::connection::link::{Link, Unfit};
+use crate::connection::replicas::Witness;
 use crate::connection::socket::Socket;
 use crate::error::from_redis;
 use crate::protocol::server_info::{Hello, ServerMode};
 use crate::topology::address::Address;
+use async_trait::async_trait;
 use dlock_core::{Error, ErrorKind, Moment, Result};
 use redis::{FromRedisValue, PushInfo, PushKind, RedisResult};
 use reports::{Report, Reports};
@@ -74,6 +76,7 @@ impl Sentinels {
         let reports = watch::Sender::new(Reports::new(self.servers.iter().map(|(_, address)| address.clone())));
         let polls = watch::Sender::new(());
         let shared = Arc::new(Shared { service: self.service, context: context.clone(), reports, polls });
+        context.offer_witness(Arc::<Shared>::downgrade(&shared));
         Watch { _task: AbortOnDropHandle::new(tokio::spawn(shared.clone().follow_all(self.servers))), shared }
     }
 }
@@ -142,6 +145,11 @@ impl Watch {
         .await;
         let answer_by = context.clock.now() + context.op_timeout / PATIENCE_SHARE;
         self.until(answer_by, |reports| reports.has_enough_answers() || !reports.is_any_pending()).await;
+        if !context.protections.accepts_failover {
+            let answer_by = answer_by + context.op_timeout / PATIENCE_SHARE;
+            self.until(answer_by, |reports| reports.check_deployment().is_ok() || !reports.is_any_pending()).await;
+            self.shared.reports.borrow().check_deployment()?;
+        }
         self.shared.change(Reports::bind);
         let reports = self.shared.reports.borrow();
         reports.primary().cloned().ok_or_else(|| reports.failure())
@@ -160,6 +168,25 @@ impl Watch {
     async fn until(&self, limit: Moment, condition: impl FnMut(&Reports) -> bool) {
         let mut reports = self.shared.reports.subscribe();
         self.shared.context.clock.timeout_at(limit, async { drop(reports.wait_for(condition).await) }).await;
+    }
+}
+
+#[async_trait]
+impl Witness for Shared {
+    fn candidates(&self, _: &Address, listed: u16) -> u16 {
+        listed.max(self.reports.borrow().replicas())
+    }
+
+    async fn heard(self: Arc<Self>, primary: &Link, since: Moment) -> Option<Moment> {
+        while self.reports.borrow().primary() == Some(&primary.address) {
+            let heard = self.reports.borrow().heard(&primary.address);
+            if heard >= Some(since) {
+                return heard;
+            }
+            self.polls.send_replace(());
+            self.context.clock.sleep(ASK_SOON).await;
+        }
+        None
     }
 }
 
@@ -318,6 +345,8 @@ impl Shared {
             primary: Address::Tcp { host, port },
             epoch: field("config-epoch").parse().ok(),
             is_failing_over,
+            silence: Duration::from_millis(field("last-ok-ping-reply").parse().unwrap_or(0)),
+            replicas: field("num-slaves").parse().ok(),
         })
     }
 

@@ -3,8 +3,11 @@
 use super::deployment::Deployment;
 use crate::error::most_telling;
 use crate::topology::address::Address;
-use dlock_core::{Diagnosis, Error, ErrorKind, Moment};
+use dlock_core::__private::Risk;
+use dlock_core::{Diagnosis, Error, ErrorKind, Moment, Result};
+use std::cmp::Reverse;
 use std::collections::HashSet;
+use std::time::Duration;
 
 /// One answer of a Sentinel. A field is `None` if the user may not read it.
 #[derive(Clone, Debug)]
@@ -17,6 +20,10 @@ pub(crate) struct Report {
     pub(crate) epoch: Option<u64>,
     /// Whether this Sentinel is promoting a replica, but does not name it yet.
     pub(crate) is_failing_over: bool,
+    /// How long ago the primary last answered this Sentinel. Zero if the user may not read it.
+    pub(crate) silence: Duration,
+    /// How many replicas this Sentinel knows, including those that are down.
+    pub(crate) replicas: Option<u16>,
 }
 
 impl Report {
@@ -137,9 +144,30 @@ impl Reports {
     /// deployment.
     fn unconfirmed_by(&self) -> Option<String> {
         self.listed_size()?;
-        let unknown = self.named().iter().filter(|one| one.answer.is_none() && !self.is_listed(one));
-        let unknown: Vec<_> = unknown.map(|one| one.address.to_string()).collect();
+        let unknown = self.silent_and_unknown();
         (2 * unknown.len() >= self.named).then(|| unknown.join(", "))
+    }
+
+    fn silent_and_unknown(&self) -> Vec<String> {
+        let unknown = self.named().iter().filter(|one| one.answer.is_none() && !self.is_listed(one));
+        unknown.map(|one| one.address.to_string()).collect()
+    }
+
+    /// Keeps a new client from a deployment that may only have taken over an address of the URL. If just half of the
+    /// URL is unknown to a deployment that is large enough, one Sentinel of two may be down behind another address.
+    pub(super) fn check_deployment(&self) -> Result<()> {
+        let (false, Some(size), Some(silent)) = (self.is_bound, self.listed_size(), self.unconfirmed_by()) else {
+            return Ok(());
+        };
+        if 2 * self.silent_and_unknown().len() == self.named && size >= self.named {
+            return Ok(());
+        }
+        let message = format!(
+            "the Sentinels that answer don't know the URL's silent ones ({silent}), so they may be of another \
+             deployment; start those or remove them from the URL, or accept the risk with {}",
+            Risk::Failover.setting()
+        );
+        Err(Error::new(ErrorKind::Unavailable, message))
     }
 
     fn named(&self) -> &[Sentinel] {
@@ -261,6 +289,29 @@ impl Reports {
         2 * votes >= size.max(self.named) && (self.is_bound || members > doubtful)
     }
 
+    /// How many replicas the Sentinels could promote. If the user may not read that, there may be one.
+    pub(super) fn replicas(&self) -> u16 {
+        let votes = self.sentinels.iter().filter_map(|one| one.vote.as_ref());
+        votes.map(|report| report.replicas.unwrap_or(1)).max().unwrap_or(0)
+    }
+
+    /// The latest time since which half of the Sentinels have heard this primary. `None` during a failover, because a
+    /// planned one replaces a primary that they all hear.
+    pub(super) fn heard(&self, primary: &Address) -> Option<Moment> {
+        if self.is_failing_over() {
+            return None;
+        }
+        let answers = self.sentinels.iter().filter(|one| !one.is_stranger).filter_map(|one| one.answer.as_ref());
+        let mut ids = HashSet::new();
+        let mut heard: Vec<_> = answers
+            .filter(|(report, _)| report.primary == *primary && report.id.as_ref().is_none_or(|id| ids.insert(id)))
+            .map(|(report, asked)| *asked - report.silence)
+            .collect();
+        heard.sort_by_key(|moment| Reverse(*moment));
+        let size = self.listed_size().unwrap_or(self.named);
+        heard.get(size.saturating_sub(1) / 2).copied()
+    }
+
     pub(super) fn has_any_answer(&self) -> bool {
         self.sentinels.iter().any(|one| one.answer.is_some())
     }
@@ -336,7 +387,15 @@ mod tests {
     }
 
     fn anonymous(primary: u16, epoch: Option<u64>) -> Report {
-        Report { id: None, peers: None, primary: address(primary), epoch, is_failing_over: false }
+        Report {
+            id: None,
+            peers: None,
+            primary: address(primary),
+            epoch,
+            is_failing_over: false,
+            silence: Duration::ZERO,
+            replicas: None,
+        }
     }
 
     /// Each answer has the port of the primary, and the epoch.
