@@ -65,8 +65,8 @@ impl Witness for Cluster {
 }
 
 impl Cluster {
-    /// Resolves when another primary has delivered the probe, and has no successor for `primary`. A former primary can
-    /// publish too.
+    /// Resolves when `other` has delivered the probe, and still lists both servers as primaries. A former primary can
+    /// publish and deliver too.
     async fn echo(&self, probe: &str, primary: &Link, other: &Address) {
         let clock = &self.context.clock;
         let delivery = self.context.echoes.subscribe(id(probe, other));
@@ -74,7 +74,9 @@ impl Cluster {
             if let Ok(link) = self.node(other).link(Moment::MAX).await
                 && !link.server.is_replica
                 && clock.timeout_at(self.context.answer_by(), delivery.notified()).await.is_some()
-                && SlotMap::ask(&link, false).await.is_ok_and(|map| map.primaries.contains(&primary.address))
+                && let Ok(map) = SlotMap::ask(&link, false).await
+                && map.primaries.contains(&primary.address)
+                && map.primaries.contains(other)
             {
                 return;
             }

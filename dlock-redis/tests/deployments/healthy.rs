@@ -28,7 +28,8 @@ impl Load {
         let held = locks.lock("{b}held").ttl(Duration::from_secs(9)).acquire().await.unwrap();
         let grants = Arc::new(AtomicUsize::new(0));
         let is_over = Arc::new(AtomicBool::new(false));
-        let (count, must_end) = (grants.clone(), is_over.clone());
+        let count = grants.clone();
+        let must_end = is_over.clone();
         let task = tokio::spawn(async move {
             let mut last = Instant::now();
             let mut longest = Duration::ZERO;

@@ -17,12 +17,14 @@ fn fresh() -> RedisOptions {
 
 /// Returns the longest overlap of ten locks, each of which has a holder with its own client. `contenders` are the
 /// clients that take the locks after `lose_locks`.
-async fn longest_overlap(url: &str, lose_locks: impl FnOnce(), contenders: impl AsyncFnOnce() -> Locks) -> Duration {
+async fn longest_overlap(url: &str, lose_locks: impl FnOnce(), contenders: impl Future<Output = Locks>) -> Duration {
     let keys: Vec<_> = (0..10).map(|number| format!("k{number}")).collect();
-    let first =
-        join_all(keys.iter().map(async |key| Holder::acquire(connect(url).await.lock(key).ttl(LONG)).await)).await;
+    let mut first = Vec::new();
+    for key in &keys {
+        first.push(Holder::acquire(connect(url).await.lock(key).ttl(LONG)).await);
+    }
     blocking(lose_locks);
-    let locks = contenders().await;
+    let locks = contenders.await;
     let second = join_all(keys.iter().map(|key| Holder::acquire(locks.lock(key)))).await;
     let overlaps = join_all(first.into_iter().zip(&second).map(|(first, second)| first.overlap_with(second))).await;
     overlaps.into_iter().max().unwrap()
@@ -34,7 +36,7 @@ async fn restart_gives_no_second_holder_among_new_or_running_clients() {
         let mut server = start(&["--rename-command", forbidden, ""]);
         let url = server.url();
         let running = connect(&url).await;
-        let contenders = async || if is_new { connect(&url).await } else { running };
+        let contenders = async { if is_new { connect(&url).await } else { running } };
         longest_overlap(&url, || server.restart(), contenders).await
     };
     let cases = [(true, "CONFIG"), (false, "CONFIG"), (true, "INFO"), (false, "INFO")];
@@ -69,7 +71,7 @@ async fn replica_that_takes_over_the_address_gives_no_second_holder() {
         replica.expect_ok(&["REPLICAOF", "NO", "ONE"]);
         address.lead_to(replica.port());
     };
-    assert_eq!(longest_overlap(&url, fail_over, async || connect(&url).await).await, Duration::ZERO);
+    assert_eq!(longest_overlap(&url, fail_over, connect(&url)).await, Duration::ZERO);
     check_no_pause(&replica).await;
 }
 
