@@ -74,6 +74,11 @@ pub(crate) fn is_redirect(error: &RedisError) -> bool {
     matches!(error.code(), Some("MOVED" | "ASK" | "TRYAGAIN"))
 }
 
+/// Whether a cluster node refuses all keys, and not only those of a slot without a primary.
+pub(crate) fn is_cluster_down(error: &RedisError) -> bool {
+    error.code() == Some("CLUSTERDOWN") && error.detail().is_some_and(|text| text.starts_with("The cluster is down"))
+}
+
 pub(crate) fn is_unreplicated(error: &RedisError) -> bool {
     matches!(error.code(), Some(UNREPLICATED | CUT_OFF))
 }

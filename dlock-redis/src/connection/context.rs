@@ -42,6 +42,7 @@ pub(crate) struct Context {
     /// Whether `connect` has succeeded. From then on, a server that is not fit for locks counts as an outage.
     pub(crate) has_connected: AtomicBool,
     has_warned_of_eviction: AtomicBool,
+    has_met_volatile_policy: AtomicBool,
     pub(crate) has_advised_prefix: AtomicBool,
     pub(crate) is_closed: AtomicBool,
 }
@@ -66,6 +67,7 @@ impl Context {
             early_renewals: EarlyRenewals::new(Clock::system(), Handle::current()),
             has_connected: AtomicBool::new(false),
             has_warned_of_eviction: AtomicBool::new(false),
+            has_met_volatile_policy: AtomicBool::new(false),
             has_advised_prefix: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
         }
@@ -81,6 +83,13 @@ impl Context {
         if self.protections.follows_replicas() && !self.is_read_only {
             self.witness.get_or_init(|| witness);
         }
+    }
+
+    /// Whether a connection to a server with this policy keeps copies. A client goes on with them after a change of the
+    /// policy, because only then does it remove those that exist.
+    pub(crate) fn choose_copies(&self, eviction: &Eviction) -> bool {
+        let is_volatile = matches!(eviction, Eviction::KeysWithTtl(_));
+        self.has_met_volatile_policy.fetch_or(is_volatile, Ordering::Relaxed) || eviction.needs_copies()
     }
 
     /// Warns once of a server that may evict any key. Before `connect` has succeeded, it may still refuse the server.

@@ -125,7 +125,7 @@ impl Link {
             pause: Pause::None,
             has_reported_pause: AtomicBool::new(false),
             replicas: Replicas::new(info.as_ref(), opened_at),
-            keeps_copies: AtomicBool::new(eviction.needs_copies()),
+            keeps_copies: AtomicBool::new(context.choose_copies(&eviction)),
             eviction,
             socket,
             heartbeat,

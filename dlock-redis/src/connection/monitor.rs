@@ -36,9 +36,10 @@ pub(super) async fn run(context: Arc<Context>, link: Weak<Link>) -> Option<()> {
 impl Link {
     fn follow_policy(&self, eviction: &Eviction) {
         self.context.report_eviction(eviction);
-        let needs_copies = eviction.needs_copies();
-        if self.keeps_copies.swap(needs_copies, Ordering::Relaxed) != needs_copies {
-            // A renewal adds or removes the copy of a lock that is already held.
+        let keeps_copies = self.context.choose_copies(eviction);
+        let has_kept_copies = self.keeps_copies.swap(keeps_copies, Ordering::Relaxed);
+        if keeps_copies && !has_kept_copies {
+            // A renewal gives a copy to a lock that is already held.
             self.context.early_renewals.doubt(Some(self.address.clone()));
             self.context.early_renewals.doubt(None);
         }

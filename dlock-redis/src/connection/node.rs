@@ -5,7 +5,7 @@ use super::context::Context;
 use super::heartbeat::IDLE;
 use super::link::Link;
 use super::pause::{Pause, Term};
-use crate::error::{Failure, from_redis, is_unreplicated, needs_reconnect, no_answer};
+use crate::error::{Failure, from_redis, is_cluster_down, is_unreplicated, needs_reconnect, no_answer};
 use crate::protocol::call::{Call, Form, Operation};
 use crate::topology::address::Address;
 use crate::topology::sentinel::Watch;
@@ -134,7 +134,8 @@ impl Node {
                 pause if pause.is_over(context.clock.now()) => return Ok(link),
                 Pause::Unknown(refusal) => {
                     let replace_at = link.opened_at + REPLACE_REFUSED_AFTER;
-                    if has_replaced || replace_at >= answer_by {
+                    // Every call waits for a cluster that is down.
+                    if (has_replaced && !is_cluster_down(refusal)) || replace_at >= answer_by {
                         return Err(from_redis(refusal.clone()).with_effect(Effect::NotApplied));
                     }
                     context.clock.sleep_until(replace_at).await;

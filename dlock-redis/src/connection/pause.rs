@@ -6,11 +6,11 @@
 //! needs no further permission, counts for all databases and slots, and ends with the server's process.
 
 use super::link::Link;
-use crate::error::is_passing_refusal;
+use crate::error::{is_cluster_down, is_passing_refusal};
 use crate::protocol::server_info::Info;
 use dlock_core::__private::Risk;
 use dlock_core::{Effect, Error, ErrorKind, Moment};
-use redis::{RedisError, Script};
+use redis::{RedisError, RedisResult, Script};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio_util::task::AbortOnDropHandle;
@@ -20,6 +20,8 @@ const NOTICE: Duration = Duration::from_secs(2);
 /// Even a slow server loads its data within this time, plus a second per [`MEGABYTE`].
 const SLOWEST_LOAD: Duration = Duration::from_secs(60);
 const MEGABYTE: u64 = 1_000_000;
+/// A primary of a cluster refuses all requests for at least this long after its start.
+const CLUSTER_DELAY: Duration = Duration::from_secs(2);
 
 /// One period in which one process is a primary. Without `INFO`, all fields are `None`.
 #[derive(Clone, Debug, Default)]
@@ -29,7 +31,7 @@ pub(crate) struct Term {
     promotion: Option<String>,
     /// The least time for which the process has been running.
     uptime: Option<Duration>,
-    /// The most of that time in which it may have been loading.
+    /// The most of that time in which it may have been loading, or waiting for the rest of its cluster.
     loading: Duration,
 }
 
@@ -38,10 +40,11 @@ impl Term {
         let is_promoted = info.get::<i64>("second_repl_offset").is_some_and(|offset| offset >= 0);
         let log = info.get::<u64>("aof_current_size").unwrap_or(0);
         let has_loaded = info.get::<u64>("rdb_last_load_keys_loaded") != Some(0) || log > MEGABYTE;
+        let is_in_cluster = info.get::<u8>("cluster_enabled") == Some(1);
         let size = info.get("used_memory").unwrap_or(0).max(log);
         let loading = match info.get("loading") {
             Some(1_u8) => Duration::MAX,
-            _ if has_loaded => SLOWEST_LOAD + Duration::from_secs(size / MEGABYTE),
+            _ if has_loaded || is_in_cluster => SLOWEST_LOAD + Duration::from_secs(size / MEGABYTE),
             _ => Duration::ZERO,
         };
         Self {
@@ -69,7 +72,7 @@ pub(crate) enum Pause {
     None,
     /// The risk is the pause's cause.
     Until(Moment, Risk),
-    /// The server was loading or blocked, so only a new connection can tell.
+    /// The server was loading or blocked, or its cluster was down, so only a new connection can tell.
     Unknown(RedisError),
 }
 
@@ -102,6 +105,13 @@ impl Pause {
         exists.arg("EXISTS").arg(Script::new(&term.mark()).get_hash());
         let left = match exists.query_async(&mut link.connection()).await {
             Ok((true,)) => Duration::ZERO,
+            Ok((false,)) if link.is_cluster() => match probe(link).await {
+                Err(error) if is_cluster_down(&error) => return Self::Unknown(error),
+                Err(error) if error.code() == Some("NOPERM") && cause == Risk::Restart => {
+                    left + CLUSTER_DELAY.saturating_sub(term.uptime.unwrap_or_default())
+                }
+                _ => left,
+            },
             Ok((false,)) => left,
             Err(error) if is_passing_refusal(&error) => return Self::Unknown(error),
             // No client of this user will ever see a mark, so it waits only for what it can tell by itself.
@@ -138,6 +148,11 @@ impl Pause {
     }
 }
 
+/// Sends a write for a key that never exists. A node that refuses it also refuses the holders' renewals.
+async fn probe(link: &Link) -> RedisResult<()> {
+    redis::cmd("DEL").arg(&link.context.channel).exec_async(&mut link.connection()).await
+}
+
 impl Link {
     /// Waits until the server may grant locks. Fails at once if the pause outlasts `answer_by`.
     ///
@@ -151,7 +166,7 @@ impl Link {
         }
         let event = if cause == Risk::Restart { "started" } else { "taken over" };
         let message = format!(
-            "the Redis server may have just {event}, so it grants no lock for up to 2 s, in which earlier holders \
+            "the Redis server may have just {event}, so it grants no lock for about 2 s, in which earlier holders \
              learn of their loss; wait, or accept that risk with {}",
             cause.setting()
         );

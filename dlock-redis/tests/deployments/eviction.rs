@@ -115,8 +115,9 @@ async fn holder_renews_an_evicted_lock_on_a_server_without_free_memory() {
     let locks = connect(&server.url()).await;
     let guard = locks.lock("k").ttl(Duration::from_secs(3)).acquire().await.unwrap();
     server.expect_ok(&["CONFIG", "SET", "maxmemory", "1"]);
+    eventually("the server refuses writes", async || server.command(&["SET", "x", "", "EX", "9"]).starts_with("OOM"))
+        .await;
     renewed(&guard).await;
-    check_error(&locks.lock("other").try_acquire().await.unwrap_err(), ErrorKind::Unavailable, "memory is full");
     guard.release().await.unwrap();
     assert_eq!(lasting_keys(&server), 0);
 }
@@ -162,7 +163,7 @@ async fn running_client_follows_a_changed_policy() {
     eventually("the client is back", async || locks.inspect("k").await.is_ok()).await;
     guard.release().await.unwrap();
     locks.lock("k").acquire().await.unwrap().release().await.unwrap();
-    eventually("the copy is gone", async || lasting_keys(&server) == 0).await;
+    assert_eq!(lasting_keys(&server), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]

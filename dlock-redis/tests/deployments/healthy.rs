@@ -80,9 +80,9 @@ async fn replica_that_hangs_fails_no_call_whatever_the_user_may_run() {
     });
     let deployment = sentinels(2, &RedisOptions { users: users.to_vec(), ..RedisOptions::default() });
     let mut loads = Vec::new();
-    for name in ["all", "blind", "hasty"] {
+    for (database, name) in ["all", "blind", "hasty"].into_iter().enumerate() {
         let url = deployment.url().replace("//", &format!("//{name}:any@"));
-        loads.push(Load::start(&format!("{url}?prefix=billing/{name}"), true).await);
+        loads.push(Load::start(&format!("{url}/{database}?prefix=billing"), true).await);
     }
     deployment.servers[1].pause();
     futures_util::future::join_all(loads.iter().map(|load| load.survives("a replica hangs"))).await;

@@ -169,8 +169,9 @@ async fn server_that_has_run_for_a_while_needs_no_first_client() {
     check_no_pause(&server).await;
 }
 
+/// The node refuses renewals too, until it has been up for two seconds.
 #[tokio::test(flavor = "multi_thread")]
-async fn connect_waits_for_a_restarted_primary_of_a_cluster_that_the_url_does_not_name() {
+async fn restarted_primary_of_a_cluster_gives_no_second_holder() {
     let mut cluster = RedisCluster::start(3, 0, PATIENCE, &RedisOptions::default());
     assert_eq!(cluster.primary_of("a", 0), Some(2));
     let url = cluster.servers[0].url();
