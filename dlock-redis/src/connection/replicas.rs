@@ -58,24 +58,23 @@ struct State {
 
 impl Replicas {
     pub(super) fn new(info: Option<&Info>, now: Moment) -> Self {
-        // Without `INFO`, only a `WAIT` shows how many replicas follow.
-        let state = State { followers: u16::MAX, most_listed: 0, lost_one_at: now, ignores_info_until: Moment::MIN };
-        let this = Self { state: Mutex::new(state), heard_at: tokio::sync::Mutex::default() };
-        if let Some(info) = info {
-            this.read(info, now);
-        }
-        this
+        let state = State {
+            // Without `INFO`, only a `WAIT` shows how many replicas follow.
+            followers: info.map_or(u16::MAX, Info::online_replicas),
+            most_listed: info.map_or(0, listed),
+            lost_one_at: now,
+            ignores_info_until: Moment::MIN,
+        };
+        Self { state: Mutex::new(state), heard_at: tokio::sync::Mutex::default() }
     }
 
+    /// Adds the replicas that have joined or come back. Only a `WAIT` makes the client give one up, because a replica's
+    /// confirmation is worth more than a witness.
     pub(super) fn read(&self, info: &Info, now: Moment) {
         let mut state = locked(&self.state);
-        state.most_listed = state.most_listed.max(info.get("connected_slaves").unwrap_or(0));
-        let followers = info.followers();
-        if followers < state.followers {
-            state.followers = followers;
-            state.lost_one_at = now;
-        } else if state.ignores_info_until <= now {
-            state.followers = followers;
+        state.most_listed = state.most_listed.max(listed(info));
+        if state.ignores_info_until <= now {
+            state.followers = state.followers.max(info.proven_replicas());
         }
     }
 
@@ -93,6 +92,10 @@ impl Replicas {
         state.followers = 0;
         state.ignores_info_until = Moment::MAX;
     }
+}
+
+fn listed(info: &Info) -> u16 {
+    info.get("connected_slaves").unwrap_or(0)
 }
 
 impl Link {

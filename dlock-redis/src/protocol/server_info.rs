@@ -57,14 +57,24 @@ impl Info {
         self.0.get(field)
     }
 
-    /// How many replicas confirm writes. One that still loads its copy is online too, but has the offset 0.
-    pub(crate) fn followers(&self) -> u16 {
-        let is_unused = self.get::<u64>("master_repl_offset") == Some(0);
-        let follows = |line: &String| {
-            let has = |wanted| line.split(',').any(|field| field == wanted);
-            has("state=online") && (has("lag=0") || has("lag=1")) && (is_unused || !has("offset=0"))
-        };
-        (0..u16::MAX).map_while(|at| self.get(&format!("slave{at}"))).map(|line| u16::from(follows(&line))).sum()
+    /// How many replicas may confirm a write. A replica reports once a second, and its lag is rounded.
+    pub(crate) fn online_replicas(&self) -> u16 {
+        self.count_replicas(|_| true)
+    }
+
+    /// How many of those have confirmed a write. One that still loads its copy is online too, but has the offset 0.
+    pub(crate) fn proven_replicas(&self) -> u16 {
+        self.count_replicas(|fields| !fields.contains(&"offset=0"))
+    }
+
+    fn count_replicas(&self, is_wanted: fn(&[&str]) -> bool) -> u16 {
+        let mut count = 0;
+        for line in (0..u16::MAX).map_while(|at| self.get::<String>(&format!("slave{at}"))) {
+            let fields: Vec<_> = line.split(',').collect();
+            let is_recent = ["lag=0", "lag=1", "lag=2"].iter().any(|lag| fields.contains(lag));
+            count += u16::from(fields.contains(&"state=online") && is_recent && is_wanted(&fields));
+        }
+        count
     }
 
     pub(crate) fn eviction(&self) -> Eviction {

@@ -227,6 +227,8 @@ async fn check_crashed_holders_leave_nothing(count: usize) {
     let begun = Instant::now();
     let mut left = usize::MAX;
     while left > 2 {
+        // Each count starts a process.
+        tokio::time::sleep(Duration::from_millis(500)).await;
         eventually("more copies are gone", async || lasting_keys(&server) < left).await;
         left = lasting_keys(&server);
     }

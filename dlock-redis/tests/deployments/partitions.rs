@@ -37,6 +37,10 @@ fn check(
     partition: Partition,
     control_stays_valid: bool,
 ) {
+    // A new replica confirms nothing for up to a second, and would count as missing before the partition.
+    let mut write = redis::pipe();
+    write.cmd("SET").arg(&["{b}probe", ""]).ignore().cmd("WAIT").arg(&[2, 30_000]);
+    assert_eq!(write.query::<(u8,)>(&mut raw(primary)).unwrap(), (2,));
     let [inside, outside] = [primary, outsider].map(runtime_beside);
     let holder = connect_on(&inside, url);
     let careless = connect_on(&inside, &format!("{url}?allow_two_holders=failover"));
