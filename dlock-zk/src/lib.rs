@@ -9,6 +9,7 @@ mod counter;
 mod error;
 mod folders;
 mod hand_over;
+mod keep_alive;
 mod names;
 mod notes;
 mod probe;

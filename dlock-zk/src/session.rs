@@ -4,6 +4,7 @@ use crate::clients::terminated;
 use crate::config::Settings;
 use crate::error::from_zk;
 use crate::folders::{check_format, read_folder};
+use crate::keep_alive::KeepAlive;
 use crate::names::queue;
 use crate::watches::Watches;
 use dlock_core::backend::session::{Queue, QueueEntry};
@@ -32,6 +33,7 @@ pub struct ZkSession {
     /// driver reconnects by then.
     reconnects_by: Mutex<Option<Moment>>,
     pub(crate) watches: Watches,
+    pub(crate) keep_alive: KeepAlive,
 }
 
 /// How long a session must be without a connection before the client asks whether the servers have lost their data.
@@ -48,7 +50,7 @@ const SHUT_OUT: &str = "the servers accept new sessions, but have not taken this
                         restore from a backup; try again, because the client opens a new session within its TTL";
 
 impl ZkSession {
-    pub(crate) fn new(client: Client, watches: Watches) -> Self {
+    pub(crate) fn new(client: Client, watches: Watches, keep_alive: KeepAlive) -> Self {
         Self {
             id: client.session_id().0,
             states: client.state_watcher(),
@@ -57,6 +59,7 @@ impl ZkSession {
             forgotten: Cancel::new(),
             reconnects_by: Mutex::default(),
             watches,
+            keep_alive,
         }
     }
 

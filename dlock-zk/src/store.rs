@@ -9,6 +9,7 @@ use crate::error::from_zk;
 use crate::folders::{
     create_root, delete, in_use, latest_children, leave, read_folder, read_labels, read_latest, read_with_labels,
 };
+use crate::keep_alive::{KeepAlive, confirm};
 use crate::names::{entry, folder, is_past_the_counter, prefix};
 use crate::notes::Notes;
 use crate::refusal::is_no_leader;
@@ -304,7 +305,8 @@ impl SessionStore for ZkStore {
             );
             return Err(Error::new(ErrorKind::InvalidConfig, message));
         }
-        let session = ZkSession::new(client, Watches::new(tokio::runtime::Handle::current(), self.must_poll.clone()));
+        let watches = Watches::new(tokio::runtime::Handle::current(), self.must_poll.clone());
+        let session = ZkSession::new(client, watches, KeepAlive::new(granted, self.clients.longest));
         tokio::spawn(
             self.containers.clone().sweep(Arc::downgrade(&session.client()?), self.clients.settings.op_timeout),
         );
@@ -315,11 +317,17 @@ impl SessionStore for ZkStore {
         PATH_BYTES_PER_SESSION / (self.folder(key).len() + NAME_BYTES)
     }
 
-    /// Sends a `sync`, which only the leader answers. A read is not enough, because a partitioned server may still
-    /// answer reads after the session has ended.
     async fn keep_alive(&self, session: &ZkSession) -> Result<()> {
         self.clients.settings.reload();
-        session.client()?.sync(self.clients.root()).await.map_err(from_zk)
+        session.keep_alive.send(&*session.client()?, self.clients.root()).await
+    }
+
+    fn confirmation_delay(&self, session: &ZkSession) -> Option<Duration> {
+        session.keep_alive.confirmation_delay()
+    }
+
+    async fn confirm(&self, session: &ZkSession) -> Result<()> {
+        confirm(&*session.client()?, self.clients.root()).await
     }
 
     async fn ended(&self, session: &ZkSession) {

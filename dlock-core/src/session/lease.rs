@@ -151,7 +151,12 @@ impl<S: SessionStore> Lease for SessionLease<S> {
         let HeldEntry { entry, own, key, deadline, release, .. } = &*self.held;
         let session = &entry.session;
         let renewed = async {
-            session.renew(answer_by).await?;
+            // If the caller has too little time for the confirmation, the session's own keep-alives extend the lease.
+            if let Some(keep_alive) = session.renew(answer_by).await?
+                && keep_alive.due.since(session.clock.now()) < answer_by.since(keep_alive.due)
+            {
+                session.confirm(keep_alive, answer_by).await?;
+            }
             session.call(answer_by, session.store.queue(&session.handle, key)).await
         };
         let queue = if release.is_held() { renewed.await.map(Some) } else { Ok(None) };

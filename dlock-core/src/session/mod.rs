@@ -101,6 +101,22 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
     /// own request.
     async fn keep_alive(&self, session: &Self::Session) -> Result<()>;
 
+    /// How long an answered keep-alive may take to reach the server that ends sessions. `None` if the reply proves that
+    /// it has arrived.
+    ///
+    /// With a delay, a keep-alive counts only if [`confirm`](Self::confirm) succeeds after that time. The delay should
+    /// be less than a third of the TTL.
+    fn confirmation_delay(&self, _session: &Self::Session) -> Option<Duration> {
+        None
+    }
+
+    // Rule V6.
+    /// Succeeds only if a quorum of the servers still has the session, and has learned of its earlier keep-alives: see
+    /// [`confirmation_delay`](Self::confirmation_delay).
+    async fn confirm(&self, _session: &Self::Session) -> Result<()> {
+        Ok(())
+    }
+
     /// Resolves as soon as the client knows that the store has ended the session. Resolves immediately if an earlier
     /// request has already found that the session is gone.
     async fn ended(&self, session: &Self::Session);

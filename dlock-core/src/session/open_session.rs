@@ -29,6 +29,15 @@ pub(super) struct OpenSession<S: SessionStore> {
     needed: Mutex<Needed>,
 }
 
+/// An answered keep-alive that does not count yet.
+#[derive(Clone, Copy)]
+pub(super) struct Unconfirmed {
+    /// The session's deadline after the confirmation.
+    pub(super) until: Moment,
+    /// The earliest time for the confirmation.
+    pub(super) due: Moment,
+}
+
 /// The size of a session, in the units of [`EntryUsage::size`].
 const FULL: usize = 1 << 24;
 
@@ -77,10 +86,26 @@ impl<S: SessionStore> OpenSession<S> {
         answer
     }
 
-    pub(super) async fn renew(&self, answer_by: Moment) -> Result<()> {
+    /// Sends a keep-alive, and extends the deadline, unless the keep-alive needs a [confirmation](Self::confirm).
+    pub(super) async fn renew(&self, answer_by: Moment) -> Result<Option<Unconfirmed>> {
         let sent = self.clock.now();
         self.call(answer_by, self.store.keep_alive(&self.handle)).await?;
-        if self.deadline.extend(self.clock.now(), valid_until(sent, self.ttl)) {
+        let until = valid_until(sent, self.ttl);
+        match self.store.confirmation_delay(&self.handle) {
+            Some(delay) => Ok(Some(Unconfirmed { until, due: self.clock.now() + delay })),
+            None => self.extend(until).map(|()| None),
+        }
+    }
+
+    /// Waits until the confirmation is due, sends it, and extends the deadline (rule V6).
+    pub(super) async fn confirm(&self, keep_alive: Unconfirmed, answer_by: Moment) -> Result<()> {
+        self.clock.sleep_until(keep_alive.due).await;
+        self.call(answer_by, self.store.confirm(&self.handle)).await?;
+        self.extend(keep_alive.until)
+    }
+
+    fn extend(&self, until: Moment) -> Result<()> {
+        if self.deadline.extend(self.clock.now(), until) {
             Ok(())
         } else {
             Err(Error::new(ErrorKind::Unavailable, "the session with the store has ended"))

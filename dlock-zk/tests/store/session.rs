@@ -26,8 +26,8 @@ async fn thousand_held_locks_need_no_more_packets_than_their_session() {
     Clock::system().sleep(2 * ttl).await;
     let packets = server.metric("zk_packets_received") - before;
     println!("{packets} packets in {:?} with 1000 locks held", 2 * ttl);
-    // Apart from pings, the client sends three keep-alives and one list request per TTL.
-    assert!(packets < 40, "{packets} packets");
+    // Apart from pings, the client sends three keep-alives and one listing per TTL. Each has two packets.
+    assert!(packets < 46, "{packets} packets");
     assert!(guards.iter().all(|guard| guard.is_valid()));
     assert_eq!(server.metric("zk_ephemerals_count"), 1_000);
     locks.close().await.unwrap();

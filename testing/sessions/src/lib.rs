@@ -4,7 +4,7 @@
 pub mod turns;
 
 use dlock_core::backend::{Attempt, LockBackend, Request};
-use dlock_core::{Clock, ErrorKind, LockKey, Locks, LostCause};
+use dlock_core::{Clock, ErrorKind, LockGuard, LockKey, Locks, LostCause};
 use futures_util::TryStreamExt;
 use std::collections::HashSet;
 use std::time::Duration;
@@ -184,4 +184,18 @@ pub async fn messages_per_hand_over(clients: [impl LockBackend + Clone; 2], mess
     // The round with a waiter has one more release than a hand-over, and the first acquire. Those make up the other
     // round.
     medians[1] - medians[0]
+}
+
+/// Lets `other` wait for the lock of `first`, and fails if both holders were valid at the same time.
+pub async fn next_holder_begins_after_the_end_of(first: &LockGuard, other: &Locks) {
+    let second = other.lock(first.key().as_str()).wait_at_most(Duration::from_secs(90)).acquire().await.unwrap();
+    let overlap = first.valid_until().since(Clock::system().now());
+    assert!(!first.is_valid(), "two clients hold {}, for another {overlap:?} or more", first.key());
+    assert!(second.token() > first.token());
+}
+
+/// Fails unless the lock stays valid until after its present deadline.
+pub async fn outlives_its_deadline(guard: &LockGuard) {
+    Clock::system().sleep_until(guard.valid_until()).await;
+    guard.check().unwrap();
 }

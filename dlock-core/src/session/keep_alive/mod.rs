@@ -1,12 +1,12 @@
 //! [`keep_alive`]: the task that keeps a session alive and deletes unneeded entries.
 
 use super::SessionStore;
-use super::open_session::OpenSession;
+use super::open_session::{OpenSession, Unconfirmed};
 use crate::backend::lease::slowest_reply;
 use crate::flow::outage_log::OutageLog;
 use crate::flow::renewal::RenewalSchedule;
 use crate::flow::retry::{Retry, Stake};
-use crate::{Cancel, LostCause, Moment, backoff};
+use crate::{Cancel, LostCause, Moment, Result, backoff};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use std::sync::Arc;
@@ -50,12 +50,30 @@ pub(super) async fn keep_alive<S: SessionStore>(
     }
 }
 
-/// Sends three keep-alives per TTL. Returns once the deadline has passed.
+/// What a request has achieved.
+enum Step {
+    Renewed,
+    Answered(Unconfirmed),
+    Confirmed,
+}
+
+/// Sends a keep-alive, or else confirms this one. Each of the two requests has its own time limit.
+async fn send<S: SessionStore>(session: &OpenSession<S>, keep_alive: Option<Unconfirmed>) -> Result<Step> {
+    let limit = slowest_reply(session.ttl, session.op_timeout);
+    match keep_alive {
+        None => Ok(session.renew(session.clock.now() + limit).await?.map_or(Step::Renewed, Step::Answered)),
+        Some(keep_alive) => session.confirm(keep_alive, keep_alive.due + limit).await.map(|()| Step::Confirmed),
+    }
+}
+
+/// Sends three keep-alives per TTL, or up to nine if they need a confirmation. Returns once the deadline has passed.
 async fn renew<S: SessionStore>(session: &OpenSession<S>, log: &OutageLog) {
     let clock = &session.clock;
     let schedule = RenewalSchedule { validity: session.ttl, op_timeout: session.op_timeout };
-    let mut due = schedule.next(session.deadline.at(), clock.now());
+    let delay = session.store.confirmation_delay(&session.handle).unwrap_or_default();
+    let mut due = schedule.next(session.deadline.at() - delay, clock.now());
     let mut attempts = FuturesUnordered::new();
+    let attempt = |deadline: Moment, keep_alive| async move { (deadline, send(session, keep_alive).await) };
     loop {
         let ended = tokio::select! {
             biased;
@@ -70,13 +88,21 @@ async fn renew<S: SessionStore>(session: &OpenSession<S>, log: &OutageLog) {
         due = match ended {
             // A slow reply still counts, but further attempts begin before the deadline (rule K1).
             None => {
-                let attempt = session.renew(now + slowest_reply(session.ttl, session.op_timeout));
-                attempts.push(async move { (deadline, attempt.await) });
+                attempts.push(attempt(deadline, None));
                 schedule.answer_by(deadline, now)
             }
-            Some((_, Ok(()))) => {
+            Some((_, Ok(Step::Renewed))) => {
                 log.count_success();
                 schedule.next(deadline, now)
+            }
+            // The next keep-alive begins early, so that its confirmation leaves as much time for an outage.
+            Some((_, Ok(Step::Answered(keep_alive)))) => {
+                attempts.push(attempt(deadline, Some(keep_alive)));
+                schedule.next(keep_alive.until - keep_alive.due.since(now), now)
+            }
+            Some((_, Ok(Step::Confirmed))) => {
+                log.count_success();
+                due
             }
             // Another attempt has succeeded since this one began.
             Some((before, Err(_))) if before < deadline => due,

@@ -1,0 +1,121 @@
+//! Servers of an ensemble fail or restart while clients hold locks.
+
+use crate::support::{LIMIT, eventually};
+use dlock_core::{LockGuard, Locks, Registry};
+use dlock_fixtures::{
+    Disturbance, PATIENT, Peer, Relay, ZooKeeperPeer, ZooKeeperServer, free_port, with_stock_settings,
+};
+use dlock_session_tests::{next_holder_begins_after_the_end_of, outlives_its_deadline};
+use futures_util::future::join_all;
+use std::time::Duration;
+use tokio::task::block_in_place;
+
+fn start_with(quorum: [Peer; 3]) -> Vec<ZooKeeperServer> {
+    let peers = quorum.map(|quorum| ZooKeeperPeer { quorum, election: Peer::free() });
+    block_in_place(|| with_stock_settings(|| ZooKeeperServer::start_ensemble(&peers)))
+}
+
+fn start() -> Vec<ZooKeeperServer> {
+    start_with([Peer::free(), Peer::free(), Peer::free()])
+}
+
+fn leader_of(servers: &[ZooKeeperServer]) -> usize {
+    servers.iter().position(|server| server.four_letter_command("srvr").contains("Mode: leader")).unwrap()
+}
+
+async fn connect(servers: &[ZooKeeperServer], parameters: &str) -> Locks {
+    let hosts: Vec<_> = servers.iter().map(ZooKeeperServer::address).collect();
+    Registry::new().with(dlock_zk::driver()).connect(&format!("zk://{}?{parameters}", hosts.join(","))).await.unwrap()
+}
+
+async fn acquire(locks: &Locks, key: &str) -> LockGuard {
+    locks.lock(key).wait_at_most(LIMIT).acquire().await.unwrap()
+}
+
+/// The leader rounds the end of a session up to its next tick, which hides a short overlap. So there are many holders,
+/// whose keep-alives come at different times.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: starts an ensemble, and waits for sessions to expire"]
+async fn crash_of_the_holders_only_server_gives_no_second_holder() {
+    let mut servers = start();
+    let leader = leader_of(&servers);
+    let follower = (leader + 1) % 3;
+    let other = connect(&servers[leader..=leader], PATIENT).await;
+    let mut guards = Vec::new();
+    for number in 0..24 {
+        let locks = connect(&servers[follower..=follower], &format!("ttl=20s&{PATIENT}")).await;
+        guards.push(acquire(&locks, &format!("k{number}")).await);
+        tokio::time::sleep(Duration::from_millis(40)).await;
+    }
+    let last = guards.last().unwrap();
+    last.renewed(last.valid_until()).await;
+    servers[follower].kill();
+    join_all(guards.iter().map(|guard| next_holder_begins_after_the_end_of(guard, &other))).await;
+}
+
+/// The followers' connections are reset, while the leader meets only silence until its `syncLimit` has passed.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: starts an ensemble, and waits for a session to expire"]
+async fn leader_that_is_cut_off_with_its_client_gives_no_second_holder() {
+    let links = [(); 3].map(|()| {
+        let port = free_port();
+        let near = Relay::to(port);
+        let far = Relay::to(near.port());
+        (Peer { port, advertised: far.port() }, near, far)
+    });
+    let servers = start_with(links.each_ref().map(|(peer, ..)| *peer));
+    let leader = leader_of(&servers);
+    let follower = (leader + 1) % 3;
+    let other = connect(&servers[follower..=follower], PATIENT).await;
+    let guard = acquire(&connect(&servers[leader..=leader], "ttl=5s").await, "k").await;
+    let (_, near, far) = &links[leader];
+    near.cut();
+    far.disturb(Disturbance { disconnected: true, ..Disturbance::default() });
+    next_holder_begins_after_the_end_of(&guard, &other).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: restarts each server of an ensemble"]
+async fn rolling_restart_loses_no_lock() {
+    let mut servers = start();
+    let guard = acquire(&connect(&servers, "ttl=30s").await, "k").await;
+    let other = connect(&servers, PATIENT).await;
+    let leader = leader_of(&servers);
+    for index in [1, 2, 0].map(|offset| (leader + offset) % 3) {
+        block_in_place(|| servers[index].restart());
+        eventually("a lock is granted", async || other.lock("free").try_run(async |_| ()).await.is_ok()).await;
+    }
+    outlives_its_deadline(&guard).await;
+    assert!(other.lock("k").try_acquire().await.unwrap().is_none());
+    guard.release().await.unwrap();
+}
+
+/// The second request of a keep-alive comes 1.2 s after the first.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: starts an ensemble"]
+async fn short_time_limit_and_shortest_ttl_lose_no_lock() {
+    let servers = start();
+    let follower = (leader_of(&servers) + 1) % 3;
+    let server = &servers[follower..=follower];
+    // The first requests after a start are slow.
+    acquire(&connect(server, PATIENT).await, "first").await.release().await.unwrap();
+    let locks = connect(server, "ttl=3s&op_timeout=1s").await;
+    let guard = locks.lock("k").margin(Duration::from_secs(1)).wait_at_most(LIMIT).acquire().await.unwrap();
+    for _ in 0..4 {
+        outlives_its_deadline(&guard).await;
+    }
+    guard.release().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keep_alives_write_nothing_to_a_standalone_server() {
+    let server = [ZooKeeperServer::start()];
+    let guard = acquire(&connect(&server, &format!("ttl=3s&{PATIENT}")).await, "k").await;
+    let zxid =
+        || server[0].four_letter_command("srvr").lines().find(|line| line.starts_with("Zxid")).unwrap().to_owned();
+    guard.renewed(guard.valid_until()).await;
+    let before = zxid();
+    guard.renewed(guard.valid_until()).await;
+    guard.check().unwrap();
+    assert_eq!(zxid(), before);
+}
