@@ -6,7 +6,7 @@ use dlock_core::{Clock, Result};
 use etcd_client::{Client, Error as EtcdError, LeaseKeepAliveStream, LeaseKeeper};
 use std::collections::HashSet;
 use std::fmt;
-use std::sync::atomic::AtomicI64;
+use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -24,6 +24,8 @@ pub struct EtcdSession {
     pub(crate) stream: tokio::sync::Mutex<Option<(usize, KeepAlives)>>,
     /// When the newest keep-alive was sent on that stream.
     pub(crate) stream_used: std::sync::Mutex<dlock_core::Moment>,
+    /// The term of the leader that has granted or last renewed the lease.
+    pub(crate) term: AtomicU64,
     /// The latest revision of the session's marker key, or zero if the key does not exist. Each cancelled acquisition
     /// rewrites this key. The server refuses late requests that contain an older revision (rule R3).
     pub(crate) mark: AtomicI64,

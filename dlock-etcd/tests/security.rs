@@ -329,7 +329,8 @@ async fn locks_are_kept_and_handed_over_behind_a_grpc_proxy() {
     guards[0].renewed(guards[0].valid_until()).await;
     let reads = server.messages(Some("Range"));
     guards[0].renewed(guards[0].valid_until()).await;
-    assert!(server.messages(Some("Range")) <= reads + 3, "the clients keep reading the queues");
+    // One read belongs to the keep-alive.
+    assert!(server.messages(Some("Range")) <= reads + 4, "the clients keep reading the queues");
     for (guard, waiting) in guards.into_iter().zip(waiters) {
         assert!(guard.is_valid() && !waiting.is_finished());
         guard.release().await.unwrap();

@@ -1,6 +1,7 @@
 //! [`EtcdStore`]: stores lock queues and sessions in etcd.
 
 mod entries;
+mod keep_alive;
 mod queues;
 
 use crate::batches::Batches;
@@ -17,12 +18,12 @@ use dlock_core::backend::session::{
     EntryMove, EntryNames, Queue, QueueEntry, SessionBackend, SessionStore, TryEnqueue,
 };
 use dlock_core::backend::{
-    Cancel, Capabilities, InspectFields, Lifetime, NoteStore, Request, TokenSurvives, TtlRange, Wake, locked,
-    retry_connect,
+    Cancel, Capabilities, InspectFields, Lifetime, NoteStore, Request, TokenSurvives, TtlRange, Wake, retry_connect,
 };
 use dlock_core::{Clock, HolderId, LockInfo, LockKey, Result, StoreUrl, Ttl};
 use etcd_client::{
-    Client, Compare, CompareOp, Error as EtcdError, GetOptions, KeyValue, PutOptions, Txn, TxnOp, TxnOpResponse,
+    Client, Compare, CompareOp, Error as EtcdError, GetOptions, KeyValue, PutOptions, ResponseHeader, Txn, TxnOp,
+    TxnOpResponse,
 };
 use futures_core::future::BoxFuture;
 use futures_util::FutureExt;
@@ -134,30 +135,12 @@ impl SessionStore for EtcdStore {
         let stream_used = Clock::system().now().into();
         let listed = tokio::sync::watch::Sender::default();
         let has_user = self.requests.connection.current().user.is_some();
-        Ok((EtcdSession { lease: granted.id(), ttl, has_user, gone, stream, stream_used, mark, listed }, ttl))
+        let term = granted.header().map_or(0, ResponseHeader::raft_term).into();
+        Ok((EtcdSession { lease: granted.id(), ttl, has_user, gone, stream, stream_used, term, mark, listed }, ttl))
     }
 
     async fn keep_alive(&self, session: &EtcdSession) -> Result<()> {
-        // All of the session's locks depend on the keep-alives, so replace the connection early if the server stops
-        // replying.
-        let max_silence = (session.ttl / 6).min(self.requests.op_timeout * 3 / 4);
-        let Ok(mut slot) = session.stream.try_lock() else {
-            // An earlier keep-alive still waits for its reply, so this one needs a stream of its own (rule V5).
-            let sent = *locked(&session.stream_used);
-            self.requests.connection.replace_if_silent(sent, max_silence).await;
-            let kept = |client| session.keep_alive(client, None);
-            return session.check(self.requests.answer_within(max_silence, kept).await).map(drop);
-        };
-        *locked(&session.stream_used) = Clock::system().now();
-        // If this future is dropped, the stream must be dropped as well. Otherwise, a late reply would be mistaken for
-        // the reply to the next keep-alive (rule V5).
-        // A proxy answers on an old stream only after its own next keep-alive, which is up to a third of the TTL later.
-        let member = self.requests.connection.member();
-        let is_proxied = self.requests.connection.is_proxied.load(Ordering::Relaxed);
-        let mut stream = slot.take().filter(|(of, _)| *of == member && !is_proxied).map(|(_, stream)| stream);
-        let kept = |client| session.keep_alive(client, stream.take());
-        *slot = Some((member, session.check(self.requests.answer_within(max_silence, kept).await)?));
-        Ok(())
+        self.renew_at_leader(session).await
     }
 
     async fn ended(&self, session: &EtcdSession) {

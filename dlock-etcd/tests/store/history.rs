@@ -39,7 +39,9 @@ async fn free_lock_costs_one_scan_also_for_a_try_and_a_long_hold() {
     }
     assert!(counts.iter().all(|(scans, _)| *scans == 1), "{counts:?}");
     // Each hold has added, read and deleted its entry.
-    assert_eq!((server.messages(Some("Txn")), server.messages(Some("Range")) - reads), (12, 6));
+    assert_eq!(server.messages(Some("Txn")), 12);
+    let has_six_reads = async || server.messages(Some("Range")) == reads + 6 + server.messages(Some("LeaseKeepAlive"));
+    eventually("all further reads belong to keep-alives", has_six_reads).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 const LIMIT: Duration = Duration::from_secs(30);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn thousand_locks_are_kept_alive_by_one_message_per_interval() {
+async fn thousand_locks_are_kept_alive_by_two_messages_per_interval() {
     let server = EtcdServer::start();
     let locks = client(&server).await;
     let mut guards = Vec::new();
@@ -34,8 +34,8 @@ async fn thousand_locks_are_kept_alive_by_one_message_per_interval() {
     let all = server.messages(None) - all_before;
     println!("{keep_alives} keep-alives and {all} messages in 6 s for 1000 locks");
     assert!((4..=8).contains(&keep_alives), "{keep_alives} keep-alives in six intervals");
-    // Once per TTL, the client also lists its entries.
-    assert!(all <= keep_alives + 3, "{all} messages");
+    // Each keep-alive has a read beside it. Once per TTL, the client also lists its entries.
+    assert!(all <= 2 * keep_alives + 4, "{all} messages");
     assert!(guards.iter().all(|guard| guard.is_valid()));
     assert_eq!(server.ctl(&["lease", "list"]).lines().count(), 2, "all locks have one lease");
     locks.close().await.unwrap();

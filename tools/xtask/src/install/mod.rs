@@ -39,6 +39,7 @@ const PACKAGED: &[Packaged] = &[
     packaged("script", &["bsdutils"], None),
     packaged("etcd", &["etcd-server"], Some("etcd=3.4.16")),
     packaged("etcdctl", &["etcd-client"], Some("etcd=3.4.16")),
+    packaged("strace", &["strace"], None),
     packaged("protoc", &["protobuf-compiler", "libprotobuf-dev"], Some("libprotobuf")),
     packaged("zookeeper.jar", &["zookeeper"], None),
     packaged("java", &["default-jre-headless"], None),
