@@ -1,5 +1,6 @@
 //! The settings in a `dynamodb:` URL.
 
+use dlock_core::__private::Risk;
 use dlock_core::backend::Capabilities;
 use dlock_core::backend::record::{Polling, Purger};
 use dlock_core::{Config, Error, Result, StoreUrl};
@@ -12,6 +13,8 @@ pub(crate) struct Settings {
     /// The client's prefix for all keys. A policy may allow only keys that begin with it.
     pub(crate) prefix: Option<String>,
     pub(crate) region: Option<String>,
+    /// `false` if the client only looks, or if the user accepts clients in several regions.
+    pub(crate) checks_region: bool,
     pub(crate) endpoint: Option<String>,
     pub(crate) create: bool,
     pub(crate) deletion_protection: bool,
@@ -49,6 +52,7 @@ impl Settings {
             table,
             prefix: url.param("prefix").filter(|prefix| !prefix.is_empty()).map(str::to_owned),
             region,
+            checks_region: !Risk::Regions.accepted_by(url)? && !url.is_read_only(),
             endpoint,
             create: url.flag("create")?,
             deletion_protection: url.flag("deletion_protection")?,

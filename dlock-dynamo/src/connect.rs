@@ -2,12 +2,13 @@
 
 use crate::client::{client, copy_of, credentials_of, standard_credentials_can_change};
 use crate::config::{DYNAMO_CAPABILITIES, Settings};
-use crate::store::{DynamoBackend, DynamoStore, StoreInner};
+use crate::store::{DynamoBackend, DynamoStore};
 use crate::table::prepare;
 use crate::urls::TABLE;
 use async_trait::async_trait;
 use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::config::{ProvideCredentials, SharedCredentialsProvider};
+use dlock_core::__private::Risk;
 use dlock_core::backend::record::{Connect, Purger};
 use dlock_core::backend::{Capabilities, Driver, LockBackend};
 use dlock_core::{Result, StoreUrl};
@@ -132,7 +133,7 @@ impl DynamoStore {
     }
 
     /// Creates the table named in a `dynamodb://` URL, unless it already exists. Returns the message that `dlock init`
-    /// prints.
+    /// prints. With `allow_two_holders=regions`, also makes the URL's region the region of the table's locks.
     ///
     /// # Cancel safety
     /// Cancel-safe. If the future is dropped, the service may still create the table.
@@ -146,7 +147,12 @@ impl DynamoStore {
     async fn init_with(url: &StoreUrl, own: Option<Own>) -> Result<String> {
         let (store, is_new) = Self::open(url, own, true).await?;
         let done = if is_new { "created" } else { "found" };
-        Ok(format!("{done} the table {}", store.inner.settings.table))
+        let done = format!("{done} the table {}", store.inner.settings.table);
+        if !Risk::Regions.accepted_by(url)? {
+            return Ok(done);
+        }
+        store.store_region().await?;
+        Ok(format!("{done}, whose locks are now in the region {}", store.region()))
     }
 
     /// Returns the store, and whether the table is new.
@@ -159,9 +165,10 @@ impl DynamoStore {
             Some(Own::Credentials(provider)) => client(url, &settings, Some(provider)).await?,
             Some(Own::Client(own)) => copy_of(&own, &settings),
         };
-        let is_new = prepare(&client, &requester, &settings).await?;
-        let store = Self { inner: Arc::new(StoreInner { client, requester, settings }), purger: Purger::default() };
-        Ok((Self { inner: store.inner.clone(), purger: Purger::for_url(store, url)? }, is_new))
+        let prepared = prepare(&client, &requester, &settings).await?;
+        let store = Self::new(client, requester, settings);
+        store.check_region(prepared.region.as_ref(), store.default_answer_by()).await?;
+        Ok((Self { inner: store.inner.clone(), purger: Purger::for_url(store, url)? }, prepared.is_new))
     }
 }
 

@@ -10,6 +10,7 @@ pub mod fence;
 mod item;
 mod notes;
 mod purge;
+mod region;
 mod requester;
 mod schema;
 mod store;

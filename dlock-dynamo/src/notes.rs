@@ -1,5 +1,4 @@
-//! Notes. Earlier releases can't list a table that has other items than locks, so a note's item also has the record of
-//! a free lock.
+//! Notes. In the stored format, a note's item also has the version and the record of a free lock.
 
 use crate::item::{Item, NOTE_MARK, VERSION, text, to_item};
 use crate::schema::KEY;

@@ -31,8 +31,8 @@ impl Purge for DynamoStore {
                         .is_some_and(|reading| reading.age_of(time - waived) > unused_for)
                         .then_some((key, snapshot)));
                 }
-                // An earlier release wrote the item, so its time starts now. The version stays, because the record
-                // does.
+                // The item lacks the attribute `written`, so its time starts now. The version stays, because the
+                // record does.
                 let with_date = || dated(item.clone(), this.inner.requester.latest_time());
                 let reply = this.put(with_date, snapshot.version.map(version_value), this.default_answer_by()).await?;
                 reply.into_met(&this.inner.settings.table).map(|_| None)

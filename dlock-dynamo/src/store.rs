@@ -2,6 +2,7 @@
 
 use crate::config::Settings;
 use crate::item::{Item, VERSION, dated, from_item, is_note, key_of, lock_id, to_item, version_value};
+use crate::region::RegionCheck;
 use crate::requester::{Reply, Requester};
 use crate::schema::KEY;
 use async_trait::async_trait;
@@ -11,11 +12,12 @@ use aws_sdk_dynamodb::operation::put_item::{PutItemError, PutItemOutput};
 use aws_sdk_dynamodb::types::{AttributeValue, ReturnValuesOnConditionCheckFailure};
 use dlock_core::backend::record::{Change, ClockReading, Purger, RecordBackend, RecordStore, Snapshot, SwapOutcome};
 use dlock_core::backend::{Capabilities, NoteStore, random_id};
-use dlock_core::{Clock, Error, HolderId, LockKey, Moment, Result};
+use dlock_core::{Clock, Diagnosis, Effect, Error, HolderId, LockKey, Moment, Result};
 use futures_core::stream::BoxStream;
+use futures_util::future::join;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use std::future::ready;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// Locks in DynamoDB.
@@ -32,6 +34,9 @@ pub type DynamoBackend = RecordBackend<DynamoStore>;
 /// A note, such as a job's history, is an item whose key ends in U+FDD0 and `dlock note`. Its text is in the attribute
 /// `note`, next to the record of a free lock. dlock rejects a lock with such a key.
 ///
+/// The item whose key is the client's prefix, U+0001, U+FDD0 and `dlock note` has the attribute `region`: the region of
+/// the first client with that prefix.
+///
 /// For `purge_after`, the attribute `written` has the time of the last write, plus two minutes. An item without it
 /// counts as written when a purge first sees it.
 #[derive(Clone, Debug)]
@@ -45,9 +50,15 @@ pub(crate) struct StoreInner {
     pub(crate) client: Client,
     pub(crate) requester: Requester,
     pub(crate) settings: Settings,
+    pub(crate) region_check: Mutex<RegionCheck>,
 }
 
 impl DynamoStore {
+    pub(crate) fn new(client: Client, requester: Requester, settings: Settings) -> Self {
+        let inner = StoreInner { client, requester, settings, region_check: Mutex::new(RegionCheck::DUE) };
+        Self { inner: Arc::new(inner), purger: Purger::default() }
+    }
+
     pub(crate) fn default_answer_by(&self) -> Moment {
         self.inner.requester.clock.now() + self.inner.settings.op_timeout
     }
@@ -150,7 +161,12 @@ impl RecordStore for DynamoStore {
         lock_id(&change.key)?;
         let version = random_id();
         let item = || dated(to_item(&change.key, version, &change.next), this.requester.latest_time());
-        let reply = self.put(item, change.expected.map(version_value), change.answer_by).await?;
+        let put = async {
+            self.refuse_wrong_region(&change.next)?;
+            self.put(item, change.expected.map(version_value), change.answer_by).await
+        };
+        let reply = join(put, Box::pin(self.recheck_region(change.answer_by))).await.0?;
+        self.refuse_wrong_region(&change.next).map_err(|error| error.with_effect(Effect::Unknown))?;
         if let Err(SdkError::ServiceError(error)) = &reply.result
             && let PutItemError::ConditionalCheckFailedException(failed) = error.err()
         {
@@ -184,6 +200,10 @@ impl RecordStore for DynamoStore {
 
     fn notes(&self) -> Option<&dyn NoteStore> {
         Some(self)
+    }
+
+    async fn diagnose(&self) -> Result<Diagnosis> {
+        self.diagnose_region().await
     }
 
     async fn close(&self) -> Result<()> {

@@ -1,5 +1,6 @@
 //! What the URLs of this store may contain.
 
+use dlock_core::__private::Risk;
 use dlock_core::backend::{Parameter, PathKind, Property, StoreTable};
 
 pub(crate) static TABLE: StoreTable = StoreTable::new("dynamodb", &["dynamodb"], PathKind::Existing)
@@ -13,6 +14,10 @@ pub(crate) static TABLE: StoreTable = StoreTable::new("dynamodb", &["dynamodb"],
         Parameter::setting("endpoint", "The URL of a compatible server, such as `http://127.0.0.1:8000`.")
             .default("`AWS_ENDPOINT_URL`, the profile's, or the region's")
             .selects_locks(),
+        Risk::parameter(
+            "`regions` lets clients in several regions use an eventually consistent global table. With it, `dlock \
+             init` changes the table's region.",
+        ),
         Parameter::CREATE,
         Parameter::setting("deletion_protection", "`true` protects a table that dlock creates against deletion.")
             .default("`false`"),

@@ -3,6 +3,7 @@
 mod faults;
 mod fence;
 mod refusals;
+mod regions;
 #[path = "../support/mod.rs"]
 mod support;
 mod table;

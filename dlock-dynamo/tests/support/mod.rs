@@ -26,10 +26,12 @@ pub(crate) fn text(value: impl Into<String>) -> AttributeValue {
     AttributeValue::S(value.into())
 }
 
+/// Leaves out the items that name the table's region.
 pub(crate) async fn items(client: &Client, prefix: &str) -> Vec<Item> {
     let scan = client.scan().table_name("locks").consistent_read(true).into_paginator().items().send();
     let all: Vec<Item> = scan.collect::<Result<_, _>>().await.unwrap();
-    all.into_iter().filter(|item| item["lock_key"].as_s().unwrap().starts_with(prefix)).collect()
+    let is_wanted = |item: &Item| item["lock_key"].as_s().unwrap().starts_with(prefix) && !item.contains_key("region");
+    all.into_iter().filter(is_wanted).collect()
 }
 
 pub(crate) fn is_in_use(item: &Item) -> bool {
