@@ -2,10 +2,10 @@
 
 use async_trait::async_trait;
 use dlock_core::backend::record::{
-    Change, ClockReading, Purge, Record, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
+    Change, ClockReading, GrantPause, Purge, Record, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
 };
 use dlock_core::backend::{Capabilities, NoteStore};
-use dlock_core::{Clock, Diagnosis, HolderId, LockKey, Moment, Result};
+use dlock_core::{Clock, Diagnosis, HolderId, LockKey, Moment, Result, Ttl};
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
 use std::any::Any;
@@ -162,6 +162,14 @@ impl<S: RecordStore> RecordStore for Erased<S> {
 
     fn read_clock(&self) -> Option<ClockReading> {
         self.0.read_clock()
+    }
+
+    fn may_pause_grants(&self) -> bool {
+        self.0.may_pause_grants()
+    }
+
+    async fn grant_pause(&self, ttl: Ttl, answer_by: Moment) -> Result<Option<GrantPause>> {
+        self.0.grant_pause(ttl, answer_by).await
     }
 
     fn clock_margin(&self) -> Duration {

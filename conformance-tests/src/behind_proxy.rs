@@ -4,10 +4,10 @@ use crate::Proxy;
 use crate::any_store::{AnyRecordStore, AnyVersion};
 use async_trait::async_trait;
 use dlock_core::backend::record::{
-    Change, ClockReading, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
+    Change, ClockReading, GrantPause, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
 };
 use dlock_core::backend::{Capabilities, Note, NoteStore};
-use dlock_core::{Clock, Diagnosis, Error, ErrorKind, HolderId, LockKey, Moment, Result};
+use dlock_core::{Clock, Diagnosis, Error, ErrorKind, HolderId, LockKey, Moment, Result, Ttl};
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt};
@@ -102,6 +102,14 @@ impl RecordStore for BehindProxy {
 
     fn read_clock(&self) -> Option<ClockReading> {
         self.store.read_clock()
+    }
+
+    fn may_pause_grants(&self) -> bool {
+        self.store.may_pause_grants()
+    }
+
+    async fn grant_pause(&self, ttl: Ttl, answer_by: Moment) -> Result<Option<GrantPause>> {
+        self.store.grant_pause(ttl, answer_by).await
     }
 
     fn clock_margin(&self) -> Duration {

@@ -46,6 +46,6 @@
 //!   request again when the holder's lease expires.
 
 pub use crate::record::{
-    Change, ClockReading, Connect, Entry, Holder, MAX_QUEUE, Polling, Purge, Purger, Record, RecordBackend,
+    Change, ClockReading, Connect, Entry, GrantPause, Holder, MAX_QUEUE, Polling, Purge, Purger, Record, RecordBackend,
     RecordStore, Snapshot, StoreTime, SwapOutcome, Waiter, WaiterNotifier, retry_throttled,
 };

@@ -9,8 +9,8 @@ use crate::backend::engine::Engine;
 use crate::backend::{NoteStore, Parked};
 use crate::types::op_timeout::OP_TIMEOUT;
 use crate::{
-    Attempt, Capabilities, Clock, Deadline, FencingToken, HolderId, HolderInfo, Lease, LockBackend, LockInfo, LockKey,
-    Moment, Request, Result, WaiterInfo,
+    Attempt, Capabilities, Clock, Deadline, Effect, FencingToken, HolderId, HolderInfo, Lease, LockBackend, LockInfo,
+    LockKey, Moment, Request, Result, WaiterInfo,
 };
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
@@ -108,11 +108,11 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
     }
 
     async fn try_acquire(&self, request: &Request) -> Result<Attempt> {
-        self.try_once(request).await
+        self.try_outside_pause(request).await
     }
 
     async fn acquire(&self, request: &Request) -> Result<Attempt> {
-        self.wait_in_queue(request).await
+        self.wait_beyond_pause(request).await
     }
 
     async fn withdraw(&self, request: &Request) -> Result<()> {
@@ -161,7 +161,16 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
     }
 
     async fn adopt(&self, request: &Request, parked: &Parked) -> Result<Option<Arc<dyn Lease>>> {
+        // The store may have lost another adoption of the same lock.
+        if let Some(pause) = self.pause(request).await? {
+            return Err(pause.into_error(Effect::NotApplied));
+        }
         let adopted = transfer(&self.0, &parked.holder, request, self.0.store.origin()).await?;
+        if adopted.is_some()
+            && let Some(pause) = self.pause(request).await.map_err(|error| error.with_effect(Effect::Unknown))?
+        {
+            return Err(pause.into_error(Effect::Unknown));
+        }
         Ok(adopted.map(|(holder, sent)| self.lease(request, &holder, sent, holder.entry.ttl(), None)))
     }
 

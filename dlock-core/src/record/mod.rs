@@ -20,6 +20,7 @@
 // - gate.rs, entrance.rs: a lock of the server in front of the record, which orders the waiters
 // - backend.rs, lease.rs: the `LockBackend` and its leases
 // - acquire.rs: `try_acquire`, and the wait in the queue
+// - pause.rs: holds both back while the store may have lost leases
 // - purge.rs: deletes the records of unused locks
 
 mod acquire;
@@ -33,6 +34,7 @@ mod entrance;
 mod expiry;
 pub mod gate;
 mod lease;
+mod pause;
 mod planner;
 mod polling;
 mod purge;
@@ -51,6 +53,7 @@ pub use backend::RecordBackend;
 pub use connect::Connect;
 pub use document::{Entry, Holder, Record, Waiter};
 pub use expiry::{ExpiryTracker, ExpiryView};
+pub use pause::GrantPause;
 pub use planner::{UpdatePlan, plan_update, time_to_next_read};
 pub use polling::Polling;
 pub use purge::{Purge, Purger};

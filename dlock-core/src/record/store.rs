@@ -1,8 +1,8 @@
 //! [`RecordStore`]: what a store must do to keep lock records.
 
-use super::{ClockReading, MAX_QUEUE, Record, WaiterNotifier};
+use super::{ClockReading, GrantPause, MAX_QUEUE, Record, WaiterNotifier};
 use crate::backend::NoteStore;
-use crate::{Capabilities, Clock, Diagnosis, HolderId, LockKey, Moment, Result, Wake};
+use crate::{Capabilities, Clock, Diagnosis, HolderId, LockKey, Moment, Result, Ttl, Wake};
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
 use std::fmt;
@@ -100,6 +100,22 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
     /// [`ErrorKind::Corrupt`](crate::ErrorKind::Corrupt) if the value under this key is not a record: see
     /// [`Snapshot::decode`].
     async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<Self::Version>>;
+
+    /// Whether [`grant_pause`](Self::grant_pause) may return a pause now. dlock asks before and after each grant, so
+    /// answer without a request.
+    fn may_pause_grants(&self) -> bool {
+        false
+    }
+
+    // Rule E16.
+    /// Returns a pause if the store may have lost a lease with this TTL that is still valid, as after a failover. Until
+    /// its end, waiters wait, and tries and adoptions fail. Renewals, releases and reads go on.
+    ///
+    /// # Errors
+    /// Fails if the store does not answer by `answer_by`.
+    async fn grant_pause(&self, _ttl: Ttl, _answer_by: Moment) -> Result<Option<GrantPause>> {
+        Ok(None)
+    }
 
     /// No API.
     #[doc(hidden)]

@@ -3,11 +3,11 @@
 use super::{Flaw, POLL_INTERVAL, Row, Store, Table, micros, unix_micros};
 use async_trait::async_trait;
 use dlock_core::backend::record::{
-    Change, ClockReading, Record, RecordStore, Snapshot, StoreTime, SwapOutcome, WaiterNotifier,
+    Change, ClockReading, GrantPause, Record, RecordStore, Snapshot, StoreTime, SwapOutcome, WaiterNotifier,
 };
 use dlock_core::backend::{Capabilities, NoteStore, TokenSurvives};
 use dlock_core::memory::Memory;
-use dlock_core::{Clock, HolderId, LockKey, Moment, Result};
+use dlock_core::{Clock, HolderId, LockKey, Moment, Result, Ttl};
 use futures_util::stream::BoxStream;
 use std::collections::HashMap;
 use std::time::Duration;
@@ -40,6 +40,14 @@ impl RecordStore for Store {
         };
         let granularity = Duration::from_micros(1);
         Some(ClockReading { at: StoreTime(at), granularity, unix_micros, sent: now, received: now })
+    }
+
+    fn may_pause_grants(&self) -> bool {
+        false
+    }
+
+    async fn grant_pause(&self, _: Ttl, _: Moment) -> Result<Option<GrantPause>> {
+        Ok(None)
     }
 
     fn clock_margin(&self) -> Duration {
