@@ -18,10 +18,12 @@ pub enum Risk {
     Failover,
     /// Clients use different copies of a table that is only eventually consistent.
     Regions,
+    /// Locks join the transaction of the application's only connection, which a rollback undoes.
+    Transaction,
 }
 
 impl Risk {
-    const ALL: [Self; 4] = [Self::Restart, Self::Eviction, Self::Failover, Self::Regions];
+    const ALL: [Self; 5] = [Self::Restart, Self::Eviction, Self::Failover, Self::Regions, Self::Transaction];
 
     /// The parameter, for the table of a store that has such a protection. `help` names the store's values.
     pub const fn parameter(help: &'static str) -> Parameter {
@@ -67,6 +69,7 @@ impl Risk {
             Self::Eviction => "eviction",
             Self::Failover => "failover",
             Self::Regions => "regions",
+            Self::Transaction => "transaction",
         }
     }
 }
@@ -77,7 +80,7 @@ fn parse(list: &str) -> Result<Vec<Risk>, &'static str> {
     words
         .map(|word| Risk::ALL.into_iter().find(|risk| risk.word().eq_ignore_ascii_case(word)))
         .collect::<Option<_>>()
-        .ok_or("write restart, eviction, failover or regions, with commas between several of them")
+        .ok_or("write restart, eviction, failover, regions or transaction, with commas between several of them")
 }
 
 #[cfg(test)]
