@@ -136,6 +136,13 @@ impl Registry {
         if let Some(op_timeout) = settings.op_timeout {
             settings.url.set_param("op_timeout", humantime::format_duration(op_timeout).to_string());
         }
+        // After a failover, a store's `connect` may wait for one TTL, unless it runs inside a lazy client's call.
+        if let Some(ttl) = config.ttl {
+            settings.url.set_param("ttl", humantime::format_duration(ttl).to_string());
+        }
+        if let Some(lazy) = config.lazy {
+            settings.url.set_param("lazy", lazy.to_string());
+        }
         if let Some(prefix) = &settings.prefix {
             settings.url.set_prefix(prefix);
         }
