@@ -6,10 +6,12 @@ use crate::error::{Caller, Obstacle, autocommit_is_off, is_disconnected, is_refu
 use crate::lock_table::LockTable;
 use crate::options::SqlOptions;
 use crate::statements::reply::Reply;
+use dlock_core::__private::Risk;
 use dlock_core::backend::locked;
 use dlock_core::{Error, Moment, Result};
 use sqlx::Pool;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// The thread on which dlock-core connects a client with `own_thread`.
 const OWN_THREAD: &str = "dlock-client";
@@ -28,7 +30,11 @@ pub(crate) async fn adopt<DB: Dialect>(
         );
     }
     let mut table = LockTable::new(pool, options, None);
-    let reply = examine(&mut table).await.map_err(|error| match Obstacle::of(&error) {
+    let is_in_transaction = is_in_transaction(&table).await.map_err(|error| table.explain(error, Caller::Store))?;
+    if is_in_transaction {
+        join_transaction(&table)?;
+    }
+    let reply = examine(&table, is_in_transaction).await.map_err(|error| match Obstacle::of(&error) {
         Some(Obstacle::NoAutocommit) => autocommit_is_off(),
         _ => table.explain(error, Caller::Store),
     })?;
@@ -65,16 +71,11 @@ async fn check_database<DB: Dialect>(table: &LockTable<DB>, current: &str, names
 }
 
 /// Sets the first precondition that the server supports. The reply has the table's schema, unless the user has set one.
-async fn examine<DB: Dialect>(table: &mut LockTable<DB>) -> sqlx::Result<Reply> {
-    let LockTable { connections, options, .. } = &*table;
+async fn examine<DB: Dialect>(table: &LockTable<DB>, joins_transaction: bool) -> sqlx::Result<Reply> {
+    let LockTable { connections, options, .. } = table;
     let answer_by = connections.limit(Moment::MAX);
     let sql = if options.table.contains('.') { "SELECT 1".to_owned() } else { DB::find_schema(&options.table) };
-    if connections.pool.options().get_max_connections() == 1 && is_in_transaction(table, answer_by).await? {
-        tracing::warn!(
-            "the pool's only connection is in a transaction, so the locks become part of it and don't exclude other \
-             clients; outside tests, give the locks their own connections"
-        );
-        table.joins_transaction = true;
+    if joins_transaction {
         return table.repeat(&sql, &[], answer_by).await;
     }
     let mut reply = Ok(Reply::default());
@@ -88,10 +89,30 @@ async fn examine<DB: Dialect>(table: &mut LockTable<DB>) -> sqlx::Result<Reply> 
     reply
 }
 
-/// Unlike a precondition, this takes no snapshot, after which PostgreSQL would reject dlock's isolation level.
-async fn is_in_transaction<DB: Dialect>(table: &LockTable<DB>, answer_by: Moment) -> sqlx::Result<bool> {
+/// Lets the locks of a test become part of its transaction. A rollback then frees them while their holders still work.
+fn join_transaction<DB: Dialect>(table: &LockTable<DB>) -> Result<()> {
+    if !table.options.may_join_transaction {
+        return Err(Error::invalid_config(format!(
+            "the pool's only connection is in a transaction, so a rollback would free locks that are still held; end \
+             the transaction, or give the locks their own connections; in a test, set {}",
+            Risk::Transaction.setting()
+        )));
+    }
+    tracing::warn!(
+        "the pool's only connection is in a transaction, so the locks become part of it and don't exclude other \
+         clients; outside tests, give the locks their own connections"
+    );
+    table.connections.joins_transaction.store(true, Ordering::Relaxed);
+    Ok(())
+}
+
+/// Whether the pool has only one connection, and that is in a transaction.
+async fn is_in_transaction<DB: Dialect>(table: &LockTable<DB>) -> sqlx::Result<bool> {
+    if table.connections.pool.options().get_max_connections() > 1 {
+        return Ok(false);
+    }
     let probe = Statement::bare("SAVEPOINT dlock_probe; RELEASE SAVEPOINT dlock_probe");
-    match table.connections.spawn(probe, answer_by).await {
+    match table.connections.spawn(probe, table.connections.limit(Moment::MAX)).await {
         Ok(_) => Ok(true),
         Err(error) if is_refused(&error) || is_disconnected(&error) => Ok(false),
         Err(error) => Err(error),

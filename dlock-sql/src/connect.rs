@@ -85,7 +85,8 @@ fn with_own_pool<DB: SqlDatabase>(url: &StoreUrl) -> Result<Arc<LockTable<DB>>> 
 }
 
 impl<DB: SqlDatabase> SqlStore<DB> {
-    /// Connects to the database that a `postgres://` or `mysql://` URL specifies.
+    /// Connects to the database that a `postgres://` or `mysql://` URL specifies. If PostgreSQL has just promoted an
+    /// asynchronous standby, waits until it may grant locks with the URL's `ttl`, but for at most a minute.
     ///
     /// # Cancel safety
     /// Cancel-safe.

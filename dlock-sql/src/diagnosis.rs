@@ -3,6 +3,7 @@
 use crate::mysql::clustered::Cluster;
 use crate::schema::Found;
 use crate::statements::reply::Reply;
+use dlock_core::__private::Risk;
 use dlock_core::Diagnosis;
 
 /// What the client can see of the server's replication.
@@ -11,6 +12,40 @@ pub struct Replication {
     /// Whether the user lacks the right to see the server's replication threads.
     pub(crate) is_hidden: bool,
     pub(crate) cluster: Option<Cluster>,
+    pub(crate) failover: Failover,
+}
+
+/// What the client does after an asynchronous failover.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) enum Failover {
+    Pauses,
+    /// The user has turned the pause off.
+    Accepted,
+    /// The server does not tell this user its timeline.
+    Hidden,
+    /// No user of this kind of database can see a failover.
+    #[default]
+    Invisible,
+}
+
+impl Failover {
+    fn judge(self, diagnosis: &mut Diagnosis) {
+        let remedy = match self {
+            Self::Pauses => {
+                let message = "this is a primary with an asynchronous standby; after a failover, locks wait for their \
+                               TTL, which protects leases of up to a minute";
+                return diagnosis.ok("replica", message);
+            }
+            Self::Accepted => format!("remove {}", Risk::Failover.setting()),
+            Self::Hidden => "let this user call pg_postmaster_start_time, pg_control_checkpoint and the functions of \
+                             the write-ahead log"
+                .to_owned(),
+            Self::Invisible => "check fencing tokens".to_owned(),
+        };
+        let advice =
+            format!("a failover to an asynchronous replica can undo a grant; replicate synchronously, or {remedy}");
+        diagnosis.warn("replica", advice);
+    }
 }
 
 /// `reply` has one row per setting, with the name as its key and the value as its record.
@@ -36,8 +71,8 @@ pub(crate) fn judge(reply: &Reply, table: &str, found: &Found, replication: &Rep
 
     if is_not("collation", &["C"]) {
         let advice = format!(
-            "the column key lacks COLLATE \"C\", so listings by prefix and the batches of earlier clients may read \
-             every row; at a quiet time, run ALTER TABLE {table} ALTER key TYPE text COLLATE \"C\""
+            "the column key lacks COLLATE \"C\", so listings by prefix may read every row; at a quiet time, \
+             run ALTER TABLE {table} ALTER key TYPE text COLLATE \"C\""
         );
         diagnosis.warn("collation", advice);
     } else if is_not("key_type", &["varbinary"]) {
@@ -78,9 +113,7 @@ pub(crate) fn judge(reply: &Reply, table: &str, found: &Found, replication: &Rep
     } else if is_synchronous {
         diagnosis.ok("replica", "this is a primary, and a grant waits for a synchronous replica");
     } else {
-        let advice =
-            "a failover to an asynchronous replica can undo a grant; replicate synchronously, or check fencing tokens";
-        diagnosis.warn("replica", advice);
+        replication.failover.judge(&mut diagnosis);
     }
     diagnosis
 }

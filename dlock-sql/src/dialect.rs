@@ -31,7 +31,7 @@ pub trait Dialect: Database {
     /// `has_pooler` is the parameter `pooler`.
     fn statements(table: &TableName, has_pooler: bool) -> Statements;
 
-    /// The statements in front of each request. They return no row.
+    /// The statements in front of each request. They return no row except the server's id.
     fn preamble(terms: &Terms<'_>) -> String;
 
     /// A form of the statement in which a pooler sees no setting. It fails where the setting is needed.
@@ -41,6 +41,11 @@ pub trait Dialect: Database {
 
     /// Whether the server has undone such a statement, because it needs the setting.
     fn needs_settings(_error: &sqlx::Error) -> bool {
+        false
+    }
+
+    /// Whether the server has undone a request, because this user may not [ask who it is](Terms::asks_server).
+    fn hides_identity(_error: &sqlx::Error) -> bool {
         false
     }
 

@@ -151,6 +151,19 @@ pub(crate) fn read_only() -> sqlx::Error {
     sqlx::Error::Io(std::io::Error::new(std::io::ErrorKind::ReadOnlyFilesystem, "the server says that it is read-only"))
 }
 
+/// Whether a request in the application's transaction has met another transaction. On PostgreSQL, that aborts the
+/// application's, so each later request fails too.
+pub(crate) fn is_conflict_of_tests(error: &sqlx::Error) -> bool {
+    is_locked(error) || classify(error).0 == Problem::Conflict || has_state(error, &["25P02"])
+}
+
+pub(crate) fn conflict_of_tests(error: sqlx::Error) -> Error {
+    let message = "the locks have joined the transaction of the pool's only connection, which has failed or conflicts \
+                   with another one, as when two tests share a key; give each test its own prefix, and use the \
+                   isolation level READ COMMITTED";
+    Error::invalid_config(message).with_effect(Effect::NotApplied).with_source(error)
+}
+
 pub(crate) fn pool_exhausted() -> sqlx::Error {
     sqlx::Error::Io(std::io::Error::new(std::io::ErrorKind::ResourceBusy, "no connection became free in time"))
 }

@@ -18,6 +18,7 @@ mod mysql;
 mod notes;
 mod options;
 mod postgres;
+mod promotion;
 mod schema;
 mod statements;
 mod store;

@@ -4,8 +4,11 @@ use crate::connections::login::Login;
 use crate::connections::{Connections, lock_wait};
 use crate::database::SqlDatabase;
 use crate::dialect::Dialect;
-use crate::error::{Caller, Problem, classify, explain, is_disconnected, is_locked, no_row};
+use crate::error::{
+    Caller, Problem, classify, conflict_of_tests, explain, is_conflict_of_tests, is_disconnected, is_locked, no_row,
+};
 use crate::options::SqlOptions;
+use crate::promotion::marker;
 use crate::schema::index::Index;
 use crate::schema::{self, Found, VERSION};
 use crate::statements::reply::{Reply, snapshot};
@@ -33,8 +36,8 @@ pub struct LockTable<DB: Dialect> {
     /// Whether the client may send `update_many`, which needs MariaDB 10.6 or newer.
     pub(crate) updates_many: AtomicBool,
     pub(crate) note_turns: NoteTurns,
-    /// Whether the statements run in the application's transaction, as in a test.
-    pub(crate) joins_transaction: bool,
+    /// Locked while a task reads the marker of a new server.
+    pub(crate) server_check: tokio::sync::Mutex<()>,
 }
 
 impl<DB: Dialect> LockTable<DB> {
@@ -49,8 +52,12 @@ impl<DB: Dialect> LockTable<DB> {
             notifier: WaiterNotifier::default(),
             origin: format!("{:012x}", dlock_core::backend::random_id() >> 16),
             updates_many: AtomicBool::new(true),
-            joins_transaction: false,
+            server_check: tokio::sync::Mutex::default(),
         }
+    }
+
+    fn joins_transaction(&self) -> bool {
+        self.connections.joins_transaction.load(Ordering::Relaxed)
     }
 
     /// Checks that the table exists, that this user can read it, and that the server is the primary. If all is well,
@@ -59,12 +66,14 @@ impl<DB: Dialect> LockTable<DB> {
         let Self { options, sql, .. } = self;
         // In PostgreSQL, reading a missing table would abort the transaction. Creating it there would block the
         // clients of parallel tests until the transaction ends, and MySQL would commit the transaction.
-        if self.joins_transaction {
+        if self.joins_transaction() {
             self.find().await?.refuse_setup_in_transaction(&options.table)?;
+        } else if sql.promotion.is_some() && options.pauses_after_failover {
+            self.connections.server.turn_on();
         }
         let checks = format!("{}; {}; {}", sql.session, sql.read, sql.schema_version);
-        let args = [Arg::Key(b"dlock")];
-        let mut reply = match self.repeat(&checks, &args, Moment::MAX).await {
+        let args = [Arg::Key(marker::KEY)];
+        let reply = match self.repeat(&checks, &args, Moment::MAX).await {
             Ok(reply) if reply.rows.get(2).is_some_and(|row| row.version >= Some(VERSION)) => reply,
             Err(error) if !matches!(classify(&error).0, Problem::Table | Problem::Column | Problem::Right) => {
                 return Err(self.explain(error, Caller::Store));
@@ -78,18 +87,22 @@ impl<DB: Dialect> LockTable<DB> {
                 self.run(&checks, &args, Moment::MAX).await?
             }
         };
-        let session = reply.rows.first().ok_or_else(no_row)?;
+        let mut rows = reply.rows.into_iter();
+        let session = rows.next().ok_or_else(no_row)?;
+        let marker = rows.next().ok_or_else(no_row)?;
+        let schema_version = rows.next();
         let is_usual_session = session.number == Some(1);
         // The sessions of a pooler or of the application's pool are not dlock's to keep.
         let has_sessions = self.connections.login.is_some() && !options.pooler;
         self.connections.has_sessions.store(has_sessions && session.version == Some(1), Ordering::Relaxed);
         // A replica would write the locked rows that the primary has skipped, and then miss all later changes of them.
         self.updates_many.store(session.token != Some(1), Ordering::Relaxed);
-        let found = Found::of(reply.rows.drain(..).nth(2), options.names_schema);
+        let found = Found::of(schema_version, options.names_schema);
         schema::check(&options.table, found.version)?;
         if let Some(error) = found.second_table() {
             tracing::warn!(error, "the database has two tables of locks");
         }
+        Box::pin(self.meet_server(reply.server, &marker)).await?;
         Ok(is_usual_session)
     }
 
@@ -126,7 +139,7 @@ impl<DB: Dialect> LockTable<DB> {
         let Self { options, sql, .. } = self;
         let before = self.find().await?;
         before.refuse_second_table()?;
-        if self.joins_transaction && DB::DDL_COMMITS {
+        if self.joins_transaction() && DB::DDL_COMMITS {
             before.refuse_setup_in_transaction(&options.table)?;
         }
         let statement = match &before.full_name {
@@ -154,6 +167,9 @@ impl<DB: Dialect> LockTable<DB> {
     }
 
     pub(crate) fn explain(&self, error: sqlx::Error, caller: Caller) -> Error {
+        if self.joins_transaction() && is_conflict_of_tests(&error) {
+            return conflict_of_tests(error).with_address(self.address());
+        }
         explain(error, caller, &self.options.table, &self.sql.create).with_address(self.address())
     }
 

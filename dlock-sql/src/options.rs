@@ -1,8 +1,9 @@
 //! [`SqlOptions`]: how locks are stored in a database.
 
 use crate::url::environment::is_postgres;
+use dlock_core::__private::Risk;
 use dlock_core::backend::record::Purger;
-use dlock_core::{Config, Error, LocksBuilder, Result, StoreUrl};
+use dlock_core::{Config, Error, LocksBuilder, Result, StoreUrl, Ttl};
 use dlock_sql_fence::SqlFence;
 use std::time::Duration;
 
@@ -19,6 +20,12 @@ pub struct SqlOptions {
     pub(crate) clock_margin: Duration,
     pub(crate) op_timeout: Duration,
     pub(crate) purge_after: Option<Duration>,
+    /// Whether the next two fields are set. Otherwise, the environment decides.
+    has_risks: bool,
+    pub(crate) pauses_after_failover: bool,
+    pub(crate) may_join_transaction: bool,
+    /// The TTL for which `connect` waits out the pause after a failover.
+    pub(crate) ttl_to_await: Option<Ttl>,
 }
 
 /// The default value of `clock_margin`.
@@ -36,6 +43,10 @@ impl Default for SqlOptions {
             clock_margin: CLOCK_MARGIN,
             op_timeout: LocksBuilder::OP_TIMEOUT,
             purge_after: None,
+            has_risks: false,
+            pauses_after_failover: true,
+            may_join_transaction: false,
+            ttl_to_await: Some(Ttl::DEFAULT),
         }
     }
 }
@@ -107,8 +118,37 @@ impl SqlOptions {
         Ok(self)
     }
 
+    /// Turns off protections against a second holder. Without this option, the variable `DLOCK_ALLOW_TWO_HOLDERS` has
+    /// the list. Its words are separated by commas:
+    ///
+    /// - `failover`: PostgreSQL grants locks right after the promotion of an asynchronous standby.
+    /// - `transaction`: the locks of a test join the transaction of the pool's only connection.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](dlock_core::ErrorKind::InvalidConfig) if the list has an unknown word.
+    pub fn allow_two_holders(self, list: &str) -> Result<Self> {
+        let list: String = list.bytes().map(|byte| format!("%{byte:02x}")).collect();
+        self.with_risks_of(&format!("postgres://?allow_two_holders={list}").parse()?)
+    }
+
+    /// Reads the variable, unless the options have a list of their own.
+    pub(crate) fn with_environment(self) -> Result<Self> {
+        if self.has_risks { Ok(self) } else { self.with_risks_of(&"postgres://".parse()?) }
+    }
+
+    fn with_risks_of(mut self, url: &StoreUrl) -> Result<Self> {
+        self.has_risks = true;
+        // A client that only looks gets no lock.
+        self.pauses_after_failover = !Risk::Failover.accepted_by(url)? && !url.is_read_only();
+        self.may_join_transaction = Risk::Transaction.accepted_by(url)?;
+        Ok(self)
+    }
+
     pub(crate) fn of(url: &StoreUrl) -> Result<Self> {
-        let mut this = Self::new().create(url.flag("create")?).pooler(url.flag("pooler")?);
+        let mut this = Self::new().create(url.flag("create")?).pooler(url.flag("pooler")?).with_risks_of(url)?;
+        // A lazy client connects inside a call, which has its own time limit.
+        let ttl = url.duration("ttl")?.and_then(|ttl| Ttl::new(ttl).ok()).unwrap_or_default();
+        this.ttl_to_await = if url.flag("lazy")? { None } else { Some(ttl) };
         this.op_timeout = Config::op_timeout_of(url)?;
         if let Some(table) = url.param("table") {
             this = this.table(table)?;

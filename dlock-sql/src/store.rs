@@ -4,6 +4,7 @@ use crate::adopt::adopt;
 use crate::config::{LONGEST_POLL_INTERVAL, POLL_INTERVAL};
 use crate::connections::listen::Listener;
 use crate::database::SqlDatabase;
+use crate::diagnosis::Replication;
 use crate::gate::SqlGates;
 use crate::lock_table::LockTable;
 use crate::notes::Notes;
@@ -14,10 +15,10 @@ use crate::statements::{Arg, NOTE_MARK, PAGE};
 use async_trait::async_trait;
 use dlock_core::__private::gate::Gates;
 use dlock_core::backend::record::{
-    Change, Purge, Purger, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
+    Change, GrantPause, Purge, Purger, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
 };
 use dlock_core::backend::{Capabilities, NoteStore, Wake};
-use dlock_core::{Clock, Error, HolderId, LockKey, Moment, Result};
+use dlock_core::{Clock, Error, HolderId, LockKey, Moment, Result, Ttl};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use sqlx::{MySql, Pool, Postgres};
@@ -86,10 +87,10 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// Cancel-safe.
     ///
     /// # Errors
-    /// The same errors as [`connect`](Self::connect). If the pool's only connection is in a transaction, the table must
-    /// already exist, even with [`SqlOptions::create`].
+    /// The same errors as [`connect`](Self::connect). Fails if the pool's only connection is in a transaction, unless
+    /// [`SqlOptions::allow_two_holders`] accepts that. The table must then exist, even with [`SqlOptions::create`].
     pub async fn from_pool(pool: Pool<DB>, options: SqlOptions) -> Result<Self> {
-        Self::open(adopt(pool, options, false).await?).await
+        Self::open(adopt(pool, options.with_environment()?, false).await?).await
     }
 
     /// Deletes the rows of locks that have not been used for `unused_for` (at least an hour), and returns the number of
@@ -109,6 +110,9 @@ impl<DB: SqlDatabase> SqlStore<DB> {
 
     pub(crate) async fn open(table: Arc<LockTable<DB>>) -> Result<Self> {
         let is_usual_session = table.explained(table.check().await).await?;
+        if let Some(ttl) = table.options.ttl_to_await {
+            table.wait_out_pause(ttl).await;
+        }
         let listener = DB::start(&table, is_usual_session).await?.map(Arc::new);
         let gates = Arc::new(SqlGates::new(table.clone()));
         let mut store = Self { notes: Arc::new(Notes::new(&table)), table, gates, listener, purger: Purger::default() };
@@ -154,6 +158,14 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
         self.table.read(key, answer_by).await
     }
 
+    fn may_pause_grants(&self) -> bool {
+        self.table.connections.server.may_pause(Clock::system().now())
+    }
+
+    async fn grant_pause(&self, ttl: Ttl, answer_by: Moment) -> Result<Option<GrantPause>> {
+        self.table.grant_pause(ttl, answer_by).await
+    }
+
     fn gates(&self) -> Option<&dyn Gates<i64>> {
         self.gates.are_usable().then_some(&*self.gates)
     }
@@ -161,7 +173,9 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
     async fn swap(&self, change: &Change<i64>) -> Result<SwapOutcome<i64>> {
         let swap = Swap::new(change);
         let statement = if change.expected.is_some() { &self.table.sql.update } else { &self.table.sql.insert };
-        swap.outcome(&self.table.write(statement, &swap.args(), change.answer_by).await?)
+        let reply = self.table.write(statement, &swap.args(), change.answer_by).await?;
+        self.table.check_server_in_background();
+        swap.outcome(&reply)
     }
 
     fn max_batch_size(&self) -> usize {
@@ -169,7 +183,9 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
     }
 
     async fn swap_many(&self, changes: &[Change<i64>]) -> Result<Vec<SwapOutcome<i64>>> {
-        crate::batch::swap(&self.table, changes).await
+        let outcomes = crate::batch::swap(&self.table, changes).await?;
+        self.table.check_server_in_background();
+        Ok(outcomes)
     }
 
     fn max_bulk_size(&self) -> usize {
@@ -221,7 +237,7 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
     async fn diagnose(&self) -> Result<dlock_core::Diagnosis> {
         let settings = self.table.run(&self.table.sql.settings, &[], Moment::MAX).await?;
         let found = self.table.find().await?;
-        let replication = DB::replication(&self.table).await?;
+        let replication = Replication { failover: self.table.failover(), ..DB::replication(&self.table).await? };
         let mut diagnosis = crate::diagnosis::judge(&settings, &self.table.options.table, &found, &replication);
         crate::schema::index::Index::of(&self.table, &found).judge(&mut diagnosis).await?;
         Ok(diagnosis)

@@ -1,5 +1,6 @@
 //! [`TABLE`]: the schemes and parameters of database URLs.
 
+use dlock_core::__private::Risk;
 use dlock_core::backend::{Parameter, PathKind, Property, StoreTable};
 
 pub(crate) static TABLE: StoreTable =
@@ -47,6 +48,10 @@ const PARAMETERS: &[Parameter] = &[
     Parameter::setting("dbname", "The database, if it is not the path.").selects_locks(),
     Parameter::setting("socket", "The absolute path of the server's socket.").selects_locks(),
     Parameter::text("options", "PostgreSQL: settings for each session, as in `-c search_path=app`.").selects_locks(),
+    Risk::parameter(
+        "`failover`: PostgreSQL grants locks without a pause after it has promoted an asynchronous standby. \
+         `transaction`: the locks of a test join the transaction of your pool's only connection.",
+    ),
     Parameter::CA,
     Parameter::CERT,
     Parameter::KEY,

@@ -181,10 +181,10 @@ async fn the_server_writes_the_same_text_as_a_client() {
         let locks = connect(&format!("{}?create=true", server.url())).await.unwrap();
         for _ in 0..3 {
             let guard = locks.lock("k").label("a label").acquire().await.unwrap();
-            let text = server.sql("SELECT record FROM dlock_locks");
+            let text = server.sql("SELECT record FROM dlock_locks WHERE last_token > 0");
             assert_eq!(Record::decode(text.as_bytes()).unwrap().encode(), text);
             assert_eq!(
-                server.sql("SELECT CONCAT(holders, last_token) FROM dlock_locks"),
+                server.sql("SELECT CONCAT(holders, last_token) FROM dlock_locks WHERE last_token > 0"),
                 format!("a label{}", guard.token())
             );
             guard.release().await.unwrap();
@@ -198,7 +198,7 @@ async fn a_request_that_still_waits_at_the_gate_takes_nothing_after_its_withdraw
         let clients = clients(&format!("{}?create=true", server.url()), 2).await;
         for has_row in [false, true] {
             let gate = close_gate(&server).await;
-            let version = || server.sql("SELECT version FROM dlock_locks");
+            let version = || server.sql("SELECT version FROM dlock_locks WHERE last_token > 0");
             let before = version();
             assert_eq!(!before.is_empty(), has_row);
             let waiting = tokio::spawn(clients[0].lock("k").acquire());

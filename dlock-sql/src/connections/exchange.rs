@@ -72,21 +72,30 @@ impl<DB: Dialect> Connections<DB> {
         let terms = Terms {
             table: self.found_table.get().unwrap_or(&self.table),
             hides_settings: *preamble == Preamble::Hidden,
+            joins_transaction: self.joins_transaction.load(Ordering::Relaxed),
+            asks_server: self.server.is_on(),
             lock_wait: lock_wait(self.op_timeout),
             locked_row: row.as_deref().filter(|row| self.locked_rows.suspects(row, clock.now())),
         };
         let precondition = || locked(&self.precondition).map(|sql| sql()).unwrap_or_default();
-        let preamble = match preamble {
-            Preamble::None => String::new(),
-            Preamble::OnlyPrecondition => precondition(),
-            Preamble::Plain | Preamble::Hidden => precondition() + &DB::preamble(&terms),
+        let request = |query: &Query, terms: Terms<'_>| {
+            let preamble = match preamble {
+                Preamble::None => String::new(),
+                Preamble::OnlyPrecondition => precondition(),
+                Preamble::Plain | Preamble::Hidden => precondition() + &DB::preamble(&terms),
+            };
+            AssertSqlSafe(format!("{preamble}{}", query.0))
         };
-        let request = |query: &Query| AssertSqlSafe(format!("{preamble}{}", query.0));
         let send = async {
             if let Some(prepared) = prepared
                 && self.prepares.load(Ordering::Relaxed)
             {
-                match DB::send(&mut borrowed.connection, request(&prepared.query(&mut borrowed.prepared))).await {
+                // A session that has the client's prepared statements has named its server, and can't change it.
+                let asks_server =
+                    terms.asks_server && (borrowed.prepared.is_empty() || self.server.is_due(clock.now()));
+                let request = request(&prepared.query(&mut borrowed.prepared), Terms { asks_server, ..terms });
+                match DB::send(&mut borrowed.connection, request).await {
+                    Err(error) if DB::hides_identity(&error) => borrowed.prepared.clear(),
                     Err(error) if has_state(&error, &OTHER_SESSION) => self.do_without_sessions(SEEMS_POOLED, &error),
                     Err(error) if lacks_language(&error) => {
                         self.prepares.store(false, Ordering::Relaxed);
@@ -95,7 +104,13 @@ impl<DB: Dialect> Connections<DB> {
                     reply => return reply.inspect_err(|_| borrowed.prepared.clear()),
                 }
             }
-            DB::send(&mut borrowed.connection, request(text)).await
+            match DB::send(&mut borrowed.connection, request(text, terms)).await {
+                Err(error) if DB::hides_identity(&error) => {
+                    self.server.turn_off();
+                    DB::send(&mut borrowed.connection, request(text, Terms { asks_server: false, ..terms })).await
+                }
+                reply => reply,
+            }
         };
         let mut send = pin!(send);
         let reply = match clock.timeout_at(answer_by.min(clock.now() + terms.lock_wait), &mut send).await {
@@ -115,7 +130,12 @@ impl<DB: Dialect> Connections<DB> {
             _ => {}
         }
         match &reply {
-            Ok(_) => drop(self.answers.fetch_add(1, Ordering::Relaxed)),
+            Ok(reply) => {
+                self.answers.fetch_add(1, Ordering::Relaxed);
+                if let Some(server) = reply.server {
+                    self.server.observe(server, clock.now());
+                }
+            }
             Err(error) if is_wrong_server(error) => {
                 // Reads still work, so a waiter would otherwise see a free lock, and no reason why it does not get it.
                 if has_state(error, &["25006"]) {

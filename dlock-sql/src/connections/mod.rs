@@ -16,6 +16,7 @@ pub(crate) use session::{Session, SharedSession};
 use crate::dialect::Dialect;
 use crate::error::{Problem, classify, is_cut_off, is_locked, pool_exhausted};
 use crate::options::SqlOptions;
+use crate::promotion::ServerWatch;
 use crate::statements::Arg;
 use crate::statements::reply::Reply;
 use crate::url::target::Target;
@@ -61,6 +62,9 @@ pub(crate) struct Connections<DB: Dialect> {
     pub(crate) found_table: OnceLock<String>,
     /// Begins each request on the application's pool.
     pub(crate) precondition: Mutex<Option<Precondition>>,
+    /// Whether the statements run in the application's transaction, as in a test.
+    pub(crate) joins_transaction: AtomicBool,
+    pub(crate) server: ServerWatch,
     locked_rows: LockedRows,
     /// Whether the client may leave gates and prepared statements in its sessions.
     pub(crate) has_sessions: AtomicBool,
@@ -137,6 +141,8 @@ impl<DB: Dialect> Connections<DB> {
             table: options.table.clone(),
             found_table: OnceLock::new(),
             precondition: Mutex::default(),
+            joins_transaction: AtomicBool::new(false),
+            server: ServerWatch::new(),
             locked_rows: LockedRows::new(),
         })
     }

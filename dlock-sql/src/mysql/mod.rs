@@ -329,6 +329,7 @@ impl Dialect for MySql {
             ),
             update: update("UTC_TIMESTAMP(6)"),
             gate: gate_statements(table, &full_name, update),
+            promotion: None,
             update_many: format!(
                 "UPDATE {} SET l.version = IF({returns_time}, c.next, NULL), l.record = c.record, l.holders = \
                  c.holders, l.last_token = c.last_token, l.expires = TIMESTAMPADD(MICROSECOND, c.expires, \
@@ -405,7 +406,8 @@ impl Dialect for MySql {
     async fn send(connection: &mut MySqlConnection, query: Query) -> sqlx::Result<Reply> {
         let (rows, results) = fetch::<Self>(connection, query).await?;
         let write = results.into_iter().find(|result| result.rows_affected() > 0).unwrap_or_default();
-        Ok(Reply { rows, affected: write.rows_affected(), number: i64::try_from(write.last_insert_id()).ok() })
+        let number = i64::try_from(write.last_insert_id()).ok();
+        Ok(Reply { rows, affected: write.rows_affected(), number, server: None })
     }
 }
 
@@ -416,7 +418,7 @@ impl SqlDatabase for MySql {
         // refused.
         let is_hidden =
             table.run("SELECT COUNT(*) FROM information_schema.innodb_trx", &[], Moment::MAX).await.is_err();
-        Ok(Replication { is_hidden, cluster: cluster_of(table).await? })
+        Ok(Replication { is_hidden, cluster: cluster_of(table).await?, ..Replication::default() })
     }
 
     async fn start(table: &Arc<LockTable<Self>>, has_autocommit: bool) -> Result<Option<Listener>> {

@@ -1,6 +1,7 @@
 //! The parts that are specific to PostgreSQL.
 
 mod index;
+mod promotion;
 mod settings;
 mod shared_pool;
 
@@ -336,6 +337,7 @@ impl Dialect for Postgres {
             ),
             update: update(table, "clock_timestamp()", "NULL::text"),
             gate: gate_statements(names),
+            promotion: Some(promotion::statements(table)),
             update_many: format!("{FREQUENT}{update_many} RETURNING {MICROS}, {COMMIT}"),
             // With the same order of keys, two such statements can't wait for each other.
             insert_many: format!(
@@ -382,6 +384,10 @@ impl Dialect for Postgres {
         settings::are_needed(error)
     }
 
+    fn hides_identity(error: &sqlx::Error) -> bool {
+        promotion::hides_identity(error)
+    }
+
     fn preconditions(_has_pooler: bool) -> &'static [Precondition] {
         &[shared_pool::precondition]
     }
@@ -419,10 +425,12 @@ impl Dialect for Postgres {
     }
 
     async fn send(connection: &mut PgConnection, query: Query) -> sqlx::Result<Reply> {
-        let (rows, results) = fetch::<Self>(connection, query).await?;
+        let (mut rows, results) = fetch::<Self>(connection, query).await?;
+        let server = rows.iter().find_map(|row| row.server);
+        rows.retain(|row| row.server.is_none());
         let returned = rows.iter().filter(|row| row.version.is_some()).count() as u64;
         let affected = results.last().map_or(0, |result| result.rows_affected()).saturating_sub(returned);
-        Ok(Reply { number: rows.first().and_then(|row| row.number), affected, rows })
+        Ok(Reply { number: rows.first().and_then(|row| row.number), affected, rows, server })
     }
 }
 

@@ -4,6 +4,7 @@
 //! a `DO` block, or fails if the server's default does not suit it. After such a failure, the client uses the plain
 //! form.
 
+use super::promotion::IDENTIFY;
 use crate::connections::prepared::lacks_language;
 use crate::statements::Terms;
 
@@ -28,13 +29,16 @@ pub(super) fn preamble(terms: &Terms<'_>) -> String {
     // The short wait is still enough for the commit of another client's write. Zero would mean no limit.
     let wait = if terms.locked_row.is_some() { terms.lock_wait / 50 } else { terms.lock_wait };
     let wait = wait.as_millis().max(1);
-    if terms.hides_settings {
+    let server = if terms.asks_server { IDENTIFY } else { "" };
+    if terms.joins_transaction {
+        format!("SET LOCAL lock_timeout = {wait}; ")
+    } else if terms.hides_settings {
         format!(
             "DO $$ BEGIN IF current_setting('transaction_isolation') <> 'read committed' THEN RAISE 'dlock will turn \
-             on READ COMMITTED'; END IF; SET LOCAL lock_timeout = {wait}; END $$; "
+             on READ COMMITTED'; END IF; SET LOCAL lock_timeout = {wait}; END $$; {server}"
         )
     } else {
-        format!("SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = {wait}; ")
+        format!("SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = {wait}; {server}")
     }
 }
 

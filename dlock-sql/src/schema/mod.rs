@@ -7,7 +7,7 @@ use crate::statements::reply::Row;
 use dlock_core::{Error, ErrorKind, Result};
 use std::cmp::Ordering;
 
-/// The oldest schema that a client must know. A migration that earlier clients can ignore keeps this number
+/// The oldest schema that a client must know. A migration that a client can ignore keeps this number
 /// (docs/COMPATIBILITY.md). Version 1 had no `expires` or `last_token` column, no fence table and no table comment.
 pub(crate) const VERSION: i64 = 2;
 

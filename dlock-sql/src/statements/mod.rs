@@ -6,6 +6,7 @@ pub(crate) mod reply;
 pub(crate) mod swap;
 pub(crate) mod table_name;
 
+use crate::promotion::PromotionStatements;
 use crate::schema::index::IndexStatements;
 use dlock_core::LockKey;
 use sqlx::AssertSqlSafe;
@@ -14,8 +15,8 @@ use std::time::Duration;
 /// The maximum number of rows in a reply to [`Statements::unused`].
 pub(crate) const PAGE: usize = 200;
 
-/// Follows a note's name in the column `key`. No lock key has a control character, and all releases skip a row that has
-/// one.
+/// Follows a note's name in the column `key`. No lock key has a control character, so listings of locks skip such a
+/// row.
 pub(crate) const NOTE_MARK: &str = "\u{1f}note";
 
 /// True unless the record is idle. It also holds for records that dlock can't read, so that a listing reports them.
@@ -72,6 +73,8 @@ pub struct Statements {
     /// `update_many`.
     pub purge_many: String,
     pub gate: GateStatements,
+    /// `None` if a user can't see a failover.
+    pub promotion: Option<PromotionStatements>,
 }
 
 /// The statements for the gates. The server ends a session that has a gate and stays idle for a second (rule G3).
@@ -105,7 +108,7 @@ pub struct GateStatements {
 }
 
 /// How the server should run one request.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub struct Terms<'a> {
     pub table: &'a str,
     /// How long a statement may wait for another transaction.
@@ -114,6 +117,10 @@ pub struct Terms<'a> {
     pub locked_row: Option<&'a [u8]>,
     /// Whether a pooler should see no setting in the request.
     pub hides_settings: bool,
+    /// Whether the request runs in the application's transaction, whose isolation level it can't change.
+    pub joins_transaction: bool,
+    /// Whether the reply must say which server has sent it.
+    pub asks_server: bool,
 }
 
 #[derive(Clone, Copy, Debug)]

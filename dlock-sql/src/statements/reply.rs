@@ -2,6 +2,7 @@
 
 use super::Query;
 use crate::error::{mysql_number, read_only};
+use crate::promotion::marker::ServerId;
 use dlock_core::backend::record::{ClockReading, Snapshot, StoreTime};
 use dlock_core::{Clock, LockKey, Moment, Result};
 use futures_util::TryStreamExt;
@@ -15,6 +16,8 @@ pub struct Reply {
     pub affected: u64,
     /// The server's time in microseconds since 1970.
     pub number: Option<i64>,
+    /// Set if the request has [asked for it](super::Terms::asks_server).
+    pub server: Option<ServerId>,
 }
 
 /// A column that the statement does not return is `None`.
@@ -27,6 +30,8 @@ pub struct Row {
     pub record: Option<String>,
     /// The column of the table of fences, or the id of a session that has a gate.
     pub token: Option<i64>,
+    /// The same as [`Reply::server`].
+    pub server: Option<ServerId>,
 }
 
 /// Returns an error if the server is read-only, because its rows may be outdated.
@@ -57,6 +62,7 @@ where
                 version: column(&row, "version")?,
                 record: column(&row, "record")?,
                 token: column(&row, "token")?,
+                server: column(&row, "server")?.map(ServerId),
             }),
         }
     }

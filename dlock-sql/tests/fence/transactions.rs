@@ -181,7 +181,7 @@ async fn fence_decides_as_a_gate_does<DB: SqlDatabase>(server: &Server, pool: &P
             transaction.commit().await.unwrap();
         }
     }
-    // Writers of earlier releases know only the resource's own row.
+    // A stored fence may have only the resource's own row.
     let mut transaction = pool.begin().await.unwrap();
     fence::admit_shared(&mut transaction, "layout", FencingToken(7)).await.unwrap();
     transaction.commit().await.unwrap();

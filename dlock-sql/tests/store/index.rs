@@ -36,7 +36,7 @@ pub(crate) async fn fill(server: &Server, thousands: u32) {
     });
 }
 
-/// Adds the index that release 6 gives to every table.
+/// Adds the index for listings, which a small table may have too.
 fn add_released_index(server: &Server) {
     server.sql(match server {
         Server::Postgres(_) => {

@@ -10,6 +10,7 @@ mod index;
 mod late_tasks;
 mod locked_rows;
 mod notes;
+mod promotion;
 mod purge;
 mod refusals;
 mod renewals;

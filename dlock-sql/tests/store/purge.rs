@@ -22,7 +22,9 @@ fn insert(server: &Server, key: &str, record: &str) {
 }
 
 fn keys(server: &Server) -> Vec<String> {
-    let keys = server.sql("SELECT dlock_locks.key FROM dlock_locks ORDER BY dlock_locks.key");
+    let keys = server.sql(
+        "SELECT dlock_locks.key FROM dlock_locks WHERE dlock_locks.key NOT LIKE '_primary' ORDER BY dlock_locks.key",
+    );
     keys.lines().map(str::to_owned).collect()
 }
 

@@ -80,7 +80,8 @@ async fn few_privileges_are_enough() {
 #[tokio::test]
 async fn the_table_shows_holders_to_people() {
     let [postgres, maria] = Server::both();
-    let in_postgres = "SELECT key, holders, last_token, expires - now() BETWEEN '15 s' AND '30 s' FROM dlock_locks";
+    let in_postgres = "SELECT key, holders, last_token, expires - now() BETWEEN '15 s' AND '30 s' FROM dlock_locks \
+                       WHERE last_token > 0";
     let in_maria = "SELECT CONCAT_WS('|', `key`, holders, last_token, TIMESTAMPDIFF(SECOND, UTC_TIMESTAMP(6), \
                     expires) BETWEEN 15 AND 30) FROM dlock_locks";
     for (server, sql, yes) in [(postgres, in_postgres, "t"), (maria, in_maria, "1")] {
@@ -122,7 +123,7 @@ async fn older_tables_are_updated_and_newer_ones_are_left_alone() {
         let parsed = url.parse().unwrap();
         assert!(registry.init(&parsed).await.unwrap().unwrap().contains("from schema 1 to 2"));
         assert!(registry.init(&parsed).await.unwrap().unwrap().contains("up to date"));
-        let tokens = server.sql("SELECT last_token FROM dlock_locks ORDER BY version");
+        let tokens = server.sql("SELECT last_token FROM dlock_locks WHERE last_token > 0 ORDER BY version");
         assert_eq!(tokens.split_whitespace().collect::<Vec<_>>(), ["9000000000000000", "0"]);
         let locks = connect(&url).await.unwrap();
         // The next token is larger than the token in the old row.
@@ -152,7 +153,7 @@ async fn a_later_release_can_add_columns_and_indexes() {
         for (locks, key) in [(&after, "k"), (&before, "new")] {
             locks.lock(key).acquire().await.unwrap().release().await.unwrap();
         }
-        let later = server.sql("SELECT later FROM dlock_locks ORDER BY later");
+        let later = server.sql("SELECT later FROM dlock_locks WHERE last_token > 0 ORDER BY later");
         assert_eq!(later.split_whitespace().collect::<Vec<_>>(), ["7", "8"]);
     }
 }
@@ -196,7 +197,8 @@ async fn a_pool_of_the_application_is_used_and_stays_open() {
     let locks = Locks::new(backend).unwrap();
     locks.lock("k").acquire().await.unwrap().release().await.unwrap();
     locks.close().await.unwrap();
-    let count: (i64,) = sqlx::query_as("SELECT count(*) FROM dlock_locks").fetch_one(&pool).await.unwrap();
+    let count: (i64,) =
+        sqlx::query_as("SELECT count(*) FROM dlock_locks WHERE last_token > 0").fetch_one(&pool).await.unwrap();
     assert_eq!(count.0, 1);
     let pool = sqlx::mysql::MySqlPoolOptions::new().max_connections(1).connect(&maria.url()).await.unwrap();
     let options = SqlOptions::new().create(true).table("test.own_locks").unwrap();
@@ -251,7 +253,7 @@ async fn cancelled_acquisitions_leave_nothing_behind(server: Server) {
     assert!(cancelled > 300, "only {cancelled} acquisitions were cancelled");
     let in_use = "SELECT count(*) FROM dlock_locks WHERE record LIKE '%\"holders\"%' OR record LIKE '%\"queue\"%'";
     dlock_fixtures::wait_until("no row is in use", Duration::from_secs(10), || server.sql(in_use) == "0");
-    assert_eq!(server.sql("SELECT count(*) FROM dlock_locks"), "1");
+    assert_eq!(server.sql("SELECT count(*) FROM dlock_locks WHERE last_token > 0"), "1");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -8,6 +8,8 @@ use futures_util::TryStreamExt;
 use sqlx::{Connection, MySql, Postgres};
 use std::time::Duration;
 
+const IN_TEST: &str = "allow_two_holders=transaction";
+
 async fn runs_job(locks: &Locks, id: &str) -> bool {
     let run = locks.job("job").once_for(id).run(async |_| Ok::<_, Error>(()));
     matches!(Box::pin(run).await.unwrap(), JobOutcome::Ran(()))
@@ -80,7 +82,12 @@ async fn pool_without_a_usable_connection_names_the_cause<DB: Database>(server: 
 async fn test_may_wrap_its_only_connection_in_a_transaction<DB: Database>(server: &Server) {
     let pool = pool_of::<DB>(&server.url(), 1);
     on_all(&pool, "BEGIN").await;
-    let locks = client(&pool, "").await.unwrap();
+    let refusal = client(&pool, "").await.unwrap_err().to_string();
+    assert!(refusal.contains("is in a transaction") && refusal.contains(IN_TEST), "{refusal}");
+    let options = dlock_sql::SqlOptions::new();
+    assert!(dlock_sql::SqlStore::from_pool(pool.clone(), options.clone()).await.is_err());
+    dlock_sql::SqlStore::from_pool(pool.clone(), options.allow_two_holders("transaction").unwrap()).await.unwrap();
+    let locks = client(&pool, IN_TEST).await.unwrap();
     assert!(warnings::take().contains("only connection is in a transaction"));
     assert!(runs_job(&locks, "wrapped").await && !runs_job(&locks, "wrapped").await);
     on_all(&pool, "ROLLBACK").await;
@@ -92,7 +99,7 @@ async fn missing_table_leaves_the_transaction_of_a_test_intact<DB: Database>(ser
     server.sql("CREATE TABLE outdated (id bigint)");
     let pool = pool_of::<DB>(&server.url(), 1);
     let registry = Registry::new().with(dlock_sql::driver_with(pool.clone()));
-    let url = |parameters: &str| format!("{}://?{parameters}", DB::URL_SCHEMES[0]);
+    let url = |parameters: &str| format!("{}://?{IN_TEST}&{parameters}", DB::URL_SCHEMES[0]);
     let is_intact = async || {
         let rows = DB::execute(&mut pool.acquire().await.unwrap(), "SELECT count(*) FROM writes").await.unwrap();
         on_all(&pool, "ROLLBACK").await;
@@ -280,4 +287,23 @@ async fn own_thread_warns_only_with_a_shared_pool() {
     config.own_thread = Some(true);
     Registry::new().with(dlock_sql::driver_with(pool)).connect_with(&config).await.unwrap();
     assert_eq!(count(), 2);
+}
+
+#[tokio::test]
+async fn tests_in_transactions_work_at_any_isolation_level_and_learn_why_a_shared_key_fails() {
+    let server = Server::postgres();
+    connect(&format!("{}?create=true", server.url())).await.unwrap();
+    let test = async |level: &str, prefix: &str| {
+        let pool = pool_of::<Postgres>(&server.url(), 1);
+        on_all(&pool, &format!("BEGIN ISOLATION LEVEL {level}; SELECT 1::bigint")).await;
+        client(&pool, &format!("{IN_TEST}&prefix={prefix}")).await.unwrap()
+    };
+    let first = test("REPEATABLE READ", "shared").await;
+    let _guard = first.lock("k").acquire().await.unwrap();
+    assert!(runs_job(&test("SERIALIZABLE", "own").await, "1").await);
+    let second = test("READ COMMITTED", "shared").await;
+    for error in [second.lock("k").try_acquire().await.unwrap_err(), second.lock("k").acquire().await.unwrap_err()] {
+        let message = error.to_string();
+        assert!(message.contains("own prefix") && message.contains("READ COMMITTED"), "{}", error.chain());
+    }
 }
