@@ -1,5 +1,6 @@
 //! [`Database`]: the connection to a lock file, which is opened again after a `fork`.
 
+use crate::companions::Companions;
 use crate::error::JobResult;
 use crate::log::{Log, Occasion};
 use crate::{looking, schema};
@@ -9,8 +10,8 @@ use rusqlite::Connection;
 use rusqlite::config::DbConfig;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
 
 /// The device and the inode, which change if a file is replaced.
 pub(crate) type Identity = (u64, u64);
@@ -32,6 +33,27 @@ pub(crate) struct Database {
 struct Open {
     connection: Connection,
     has_full_sync: bool,
+    companions: Companions,
+}
+
+impl Open {
+    fn new(connection: Connection, path: &Path) -> Self {
+        Self { connection, has_full_sync: false, companions: Companions::of(path) }
+    }
+}
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        self.companions.prepare_to_close(&self.connection);
+    }
+}
+
+/// The connections of a process share one index. So a connection gets a new index only while no other one is open.
+static FURTHER_CONNECTIONS: RwLock<()> = RwLock::new(());
+
+/// Keep the result for as long as a connection is open that no [`Database`] owns.
+pub(crate) fn announce_further_connection() -> RwLockReadGuard<'static, ()> {
+    FURTHER_CONNECTIONS.read().unwrap_or_else(PoisonError::into_inner)
 }
 
 pub(crate) fn identity(path: &Path) -> Result<Identity> {
@@ -45,7 +67,7 @@ impl Database {
     /// Without a connection, the client only looks.
     pub(crate) fn new(path: &Path, opened: Option<(Identity, Connection)>) -> Self {
         let (identity, connection) = opened.unzip();
-        let connection = Mutex::new(connection.map(|connection| Open { connection, has_full_sync: false }));
+        let connection = Mutex::new(connection.map(|connection| Open::new(connection, path)));
         Self {
             path: path.to_owned(),
             identity,
@@ -64,16 +86,19 @@ impl Database {
 
     pub(crate) fn run<T>(&self, job: impl FnOnce(&mut Connection) -> JobResult<T>) -> JobResult<T> {
         if self.identity.is_none() {
+            let _further = announce_further_connection();
             return looking::run(&self.path, job);
         }
         self.check_identity()?;
         let mut slot = locked(&self.connection);
+        drop(slot.take_if(|open| !open.companions.are_in_place()));
         let open = match &mut *slot {
             Some(open) => open,
             closed => {
+                let _alone = FURTHER_CONNECTIONS.write().unwrap_or_else(PoisonError::into_inner);
                 let connection = schema::reopen(&self.path)?;
                 self.check_identity()?;
-                closed.insert(Open { connection, has_full_sync: false })
+                closed.insert(Open::new(connection, &self.path))
             }
         };
         if self.wants_full_sync.load(Ordering::Relaxed) && !open.has_full_sync {
@@ -122,9 +147,9 @@ impl Database {
     /// A process that has given up its rights to the file keeps the connection, because it could not open another one.
     pub(crate) fn close_for_fork(&self) {
         let can_close = |_: &mut Open| self.process.is_current() && !schema::is_write_protected(&self.path);
-        if let Some(Open { connection, .. }) = locked(&self.connection).take_if(can_close) {
+        if let Some(open) = locked(&self.connection).take_if(can_close) {
             // Emptying the log would make the `fork` wait for the disk.
-            let _ = connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true);
+            let _ = open.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true);
         }
     }
 

@@ -14,7 +14,7 @@ use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-/// The beginning of a socket's name. Older clients would take `<name>.wake` for the file of a running command.
+/// The beginning of a socket's name. A socket `<name>.wake` would pass for the file of a running command.
 pub(crate) const PREFIX: &str = "wake-";
 
 /// The longest folder whose sockets every system can address directly.
@@ -58,7 +58,7 @@ impl Doorbell {
 
     /// Wakes a waiter of the process whose liveness file has this name, or all its waiters.
     pub(crate) fn ring(&self, name: &str, waiter: Option<&HolderId>) {
-        // The process may have ended, or may be an older client, which polls.
+        // The process may have ended, or may poll for lack of a socket.
         let _ = self.sender.send_to(waiter.map_or("", HolderId::as_str).as_bytes(), self.path(name));
     }
 
@@ -140,7 +140,7 @@ mod tests {
             next.queue.push(Waiter { entry, alive_until: next.holders[0].expires });
         }
         let [first, second] = [0, 1].map(|index| next.queue[index].entry.id.clone());
-        assert_eq!(store.expect_turn(&key, &second, &next), None, "an older client wakes nobody");
+        assert_eq!(store.expect_turn(&key, &second, &next), None, "a process without sockets wakes nobody");
         other.announce_ringing();
         assert!(store.expect_turn(&key, &second, &next).is_some());
 

@@ -1,6 +1,7 @@
 //! [`JobError`]: errors from operations on the lock file.
 
 use crate::lock_owner::lock_owner;
+use crate::shortage::Shortage;
 use dlock_core::{Effect, Error, ErrorKind};
 use rusqlite::ErrorCode;
 use std::path::Path;
@@ -48,15 +49,30 @@ impl JobError {
             Self::TooLate(effect) => Error::new(ErrorKind::Unavailable, busy(path)).with_effect(effect),
             Self::Sqlite(error) => {
                 let code = error.sqlite_error_code();
-                let Some((kind, problem)) = classify(code) else {
-                    return Error::new(ErrorKind::Unavailable, busy(path));
-                };
                 // After a disk error, SQLite may have committed the transaction.
                 let effect =
                     if code == Some(ErrorCode::SystemIoFailure) { Effect::Unknown } else { Effect::NotApplied };
+                if let Some(shortage) = shortage(&error, path) {
+                    return shortage.error(path).with_effect(effect).with_source(error);
+                }
+                let Some((kind, problem)) = classify(code) else {
+                    return Error::new(ErrorKind::Unavailable, busy(path));
+                };
                 Error::new(kind, format!("{file} {problem}")).with_effect(effect).with_source(error)
             }
         }
+    }
+}
+
+#[allow(clippy::useless_conversion, reason = "the code is a `NonZero` from rusqlite 0.44 on")]
+fn shortage(error: &rusqlite::Error, path: &Path) -> Option<Shortage> {
+    let rusqlite::Error::SqliteFailure(error, _) = error else { return None };
+    match error.code {
+        ErrorCode::DiskFull => Some(Shortage::Space),
+        // The first process could not create the log's index. The disk's figures don't show a quota.
+        _ if i32::from(error.extended_code) == rusqlite::ffi::SQLITE_IOERR_SHMSIZE => Some(Shortage::Space),
+        ErrorCode::SystemIoFailure | ErrorCode::CannotOpen | ErrorCode::ReadOnly => Shortage::of_disk(path),
+        _ => None,
     }
 }
 
@@ -64,7 +80,6 @@ impl JobError {
 fn classify(code: Option<ErrorCode>) -> Option<(ErrorKind, &'static str)> {
     Some(match code {
         Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked) => return None,
-        Some(ErrorCode::DiskFull) => (ErrorKind::Unavailable, "can't grow, because its disk is full; free some space"),
         Some(ErrorCode::SystemIoFailure) => {
             (ErrorKind::Unavailable, "can't be read or written, because its disk failed; check the disk")
         }
@@ -104,11 +119,12 @@ mod tests {
         let failure = |code| JobError::Sqlite(rusqlite::Error::SqliteFailure(rusqlite::ffi::Error::new(code), None));
         let kind = |code| failure(code).describe(Path::new("locks.db")).kind();
         assert_eq!(kind(rusqlite::ffi::SQLITE_BUSY), ErrorKind::Unavailable);
+        assert_eq!(kind(rusqlite::ffi::SQLITE_FULL), ErrorKind::Unavailable);
         assert!(
             failure(rusqlite::ffi::SQLITE_FULL).is_disk_full() && !failure(rusqlite::ffi::SQLITE_BUSY).is_disk_full()
         );
         for (code, kind) in [
-            (ErrorCode::DiskFull, ErrorKind::Unavailable),
+            (ErrorCode::SystemIoFailure, ErrorKind::Unavailable),
             (ErrorCode::NotADatabase, ErrorKind::Corrupt),
             (ErrorCode::ReadOnly, ErrorKind::Unauthorized),
             (ErrorCode::CannotOpen, ErrorKind::Unauthorized),

@@ -2,6 +2,7 @@
 #![cfg_attr(not(doctest), doc = include_str!("../README.md"))]
 
 mod busy;
+mod companions;
 mod config;
 mod connect;
 mod database;
@@ -11,7 +12,6 @@ mod error;
 #[cfg(any(target_os = "linux", target_os = "android"))]
 mod filesystem;
 mod fork;
-mod links;
 mod liveness;
 mod lock_file;
 mod lock_owner;
@@ -21,6 +21,7 @@ mod notes;
 mod parked;
 mod rows;
 mod schema;
+mod shortage;
 mod store;
 mod urls;
 

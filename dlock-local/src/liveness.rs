@@ -11,6 +11,7 @@
 //! get a shared lock on its file. Several processes can run this check at the same time.
 
 use crate::fork::OwnFile;
+use crate::shortage::Shortage;
 use dlock_core::backend::locked;
 use dlock_core::{Clock, Error, ErrorKind, HolderId, Moment, Result};
 use std::collections::HashMap;
@@ -81,8 +82,11 @@ impl LivenessFile {
     /// Creates and locks this process's liveness file. `is_named` checks whether any lock record still refers to a
     /// given file.
     pub(crate) fn create(lock_file: &Path, is_named: impl Fn(&str) -> Result<bool>) -> Result<Self> {
-        let folder = crate::links::liveness_folder(lock_file);
+        let folder = folder_of(lock_file);
         let failed = |error: io::Error| {
+            if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
+                return Shortage::of_disk(lock_file).unwrap_or(Shortage::Space).error(lock_file).with_source(error);
+            }
             let message = format!("can't write in the folder {}; allow this user to write there", folder.display());
             Error::new(ErrorKind::Unauthorized, message).with_source(error)
         };
@@ -96,7 +100,7 @@ impl LivenessFile {
 
     /// Checks other processes without a file of its own.
     pub(crate) fn for_looking(lock_file: &Path) -> Self {
-        Self::new(crate::links::liveness_folder(lock_file), None, HolderId::random().to_string(), 0)
+        Self::new(folder_of(lock_file), None, HolderId::random().to_string(), 0)
     }
 
     fn new(folder: PathBuf, file: Option<OwnFile>, name: String, inode: u64) -> Self {
@@ -129,7 +133,7 @@ impl LivenessFile {
         origin.and_then(Origin::parse).map(|other| other.file).filter(|name| name != self.name())
     }
 
-    /// Tells other processes that this one rings their doorbells. The files of older clients are empty.
+    /// Tells other processes that this one rings their doorbells. The file of a process without sockets is empty.
     pub(crate) fn announce_ringing(&self) {
         let _ = self.file.as_ref().map(|file| file.with(|file| file.set_len(1)));
     }
@@ -205,6 +209,10 @@ impl LivenessFile {
         let Ok(file) = File::open(self.folder.join(&other.file)) else { return false };
         file.metadata().is_ok_and(|found| found.ino() == other.inode) && file.try_lock_shared().is_ok()
     }
+}
+
+fn folder_of(lock_file: &Path) -> PathBuf {
+    crate::schema::beside(lock_file, "-alive")
 }
 
 fn command_file(origin: &Origin, number: u32) -> String {

@@ -1,6 +1,6 @@
 //! [`LockFile`]: an open lock file, which all clients of a process share.
 
-use crate::database::{Database, Identity, identity};
+use crate::database::{Database, Identity, announce_further_connection, identity};
 use crate::db_thread::DbThread;
 use crate::doorbell::Doorbell;
 use crate::error::{JobError, JobResult};
@@ -111,6 +111,7 @@ impl LockFile {
         // Open one file at a time, so that this process creates only one liveness file per lock file.
         let mut open = locked(&OPEN);
         open.retain(|_, (process, file)| process.is_current() && file.strong_count() > 0);
+        let _further = announce_further_connection();
         let connection = schema::open(path)?;
         #[cfg(any(target_os = "linux", target_os = "android"))]
         crate::filesystem::check_file(path)?;

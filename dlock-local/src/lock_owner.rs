@@ -14,9 +14,7 @@ const WRITE_LOCK: u64 = 120;
 ///
 /// `F_GETLK` can't be used, because closing the file afterwards would release the locks that SQLite holds on it.
 pub(crate) fn lock_owner(lock_file: &Path) -> Option<String> {
-    let mut index = lock_file.as_os_str().to_owned();
-    index.push("-shm");
-    let inode = std::fs::metadata(index).ok()?.ino();
+    let inode = std::fs::metadata(crate::schema::index_of(lock_file)).ok()?.ino();
     // The kernel skips a line if another lock ends between two reads, and `read_to_string` starts with tiny reads.
     let locks = BufReader::new(File::open("/proc/locks").ok()?);
     let pid = locks.lines().map_while(Result::ok).find_map(|line| owner_in(&line, inode))?;

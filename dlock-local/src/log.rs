@@ -88,7 +88,7 @@ impl Log {
         // again and again. Without such a write, the snapshot may be of any age, so don't wait at all.
         let wait = if occasion == Occasion::Write { WAIT } else { Duration::ZERO };
         if checkpoint(connection, "PASSIVE", Duration::ZERO) && checkpoint(connection, "RESTART", wait) {
-            // If another process writes first, its write cuts the log, unless it is an older client.
+            // If another process writes first, its write cuts the log.
             busy::wait_until(Moment::MIN);
             if schema::touch(connection).is_err() || self.length() <= occasion.longest_log() {
                 self.has_warned = false;

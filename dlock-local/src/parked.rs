@@ -58,7 +58,7 @@ impl Uptime {
                     by_wall.max(ttl.saturating_add(self.offset))
                 }
             }
-            // An older client has parked this job, and has not named its clock.
+            // The entry of this job has no origin, so it does not name its clock.
             None if is_finished_job(holder) => {
                 holder.entry.since.cast_signed().saturating_add(ttl).saturating_sub(start(now))
             }

@@ -45,11 +45,21 @@ pub(crate) fn reopen(path: &Path) -> JobResult<Connection> {
     with_log(connection, path)
 }
 
-/// The write-ahead log, which is next to the real file.
+/// The write-ahead log.
 pub(crate) fn log_of(path: &Path) -> PathBuf {
-    let mut log = path.canonicalize().unwrap_or_else(|_| path.to_owned()).into_os_string();
-    log.push("-wal");
-    log.into()
+    beside(path, "-wal")
+}
+
+/// The log's index, through which SQLite's connections also exclude each other.
+pub(crate) fn index_of(path: &Path) -> PathBuf {
+    beside(path, "-shm")
+}
+
+/// Adds an ending to the name of the real file, so that all symbolic links to a lock file lead to the same result.
+pub(crate) fn beside(path: &Path, ending: &str) -> PathBuf {
+    let mut name = path.canonicalize().unwrap_or_else(|_| path.to_owned()).into_os_string();
+    name.push(ending);
+    name.into()
 }
 
 pub(crate) fn is_write_protected(path: &Path) -> bool {

@@ -23,7 +23,7 @@ use std::time::Duration;
 /// Locks for processes on a single machine, stored in a SQLite file.
 pub type LocalBackend = RecordBackend<LocalStore>;
 
-/// The poll interval of waiters behind an older client, which wakes nobody.
+/// The poll interval of waiters behind a process without sockets, which wakes nobody.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How often a waiter checks whether the holder's process has ended.
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(100);

@@ -1,6 +1,7 @@
 //! Tests how dlock handles files of other programs, replaced lock files, reboots and forks.
 #![allow(clippy::unwrap_used)]
 
+mod cleaner;
 mod forks;
 #[cfg(target_os = "linux")]
 mod full_disk;

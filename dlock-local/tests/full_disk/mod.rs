@@ -206,3 +206,32 @@ fn sixteen_busy_workers_keep_their_locks_whenever_the_disk_fills() {
         assert_eq!(sql.query_row("PRAGMA integrity_check", [], |row| row.get(0)), Ok("ok".to_owned()));
     });
 }
+
+/// Each further inode or page lets the client fail at a later step.
+#[test]
+#[ignore = "full: needs root"]
+fn new_client_names_the_lack_of_space_or_of_inodes() {
+    Disk::with(|disk| {
+        let folder = disk.folder.join("small");
+        std::fs::create_dir(&folder).unwrap();
+        let path = folder.join("locks.db");
+        let mount = |options: &str| {
+            assert!(
+                Command::new("mount")
+                    .args(["-t", "tmpfs", "-o", options, "tmpfs"])
+                    .arg(&folder)
+                    .status()
+                    .unwrap()
+                    .success()
+            );
+        };
+        let inodes = (1..=5).map(|count| (format!("nr_inodes={count}"), "no free inodes"));
+        let pages = [4, 64, 76, 88, 100].map(|size| (format!("size={size}k"), "disk is full"));
+        for (options, cause) in inodes.chain(pages) {
+            mount(&options);
+            let error = runtime().block_on(dlock_local::LocalStore::open(&path)).unwrap_err();
+            assert!(error.is_retryable() && error.to_string().contains(cause), "{options}: {}", error.chain());
+        }
+        disk.signal("full");
+    });
+}

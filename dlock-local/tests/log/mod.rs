@@ -14,7 +14,7 @@ pub(crate) fn log(path: &Path) -> Metadata {
     path.with_extension("db-wal").metadata().unwrap()
 }
 
-/// Appends to the log without a checkpoint, as a crowd of older clients does.
+/// Appends to the log without a checkpoint, as another program might.
 fn lengthen_log(path: &Path, megabytes: u32) {
     let sql = Connection::open(path).unwrap();
     sql.set_db_config(rusqlite::config::DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).unwrap();
