@@ -58,6 +58,12 @@ impl Settings {
         if !endpoint.starts_with("http://") && !endpoint.starts_with("https://") {
             return wrong("the parameter endpoint must begin with http:// or https://");
         }
+        if endpoint.to_ascii_lowercase().contains(".sqlx.cosmos.") {
+            return wrong(
+                "the parameter endpoint names the dedicated gateway, whose cache would return outdated locks; remove \
+                 the parameter",
+            );
+        }
         Ok(Self {
             account: account.name.clone(),
             database: database.to_owned(),
@@ -91,6 +97,7 @@ mod tests {
             ("cosmos://shop/locks", "one database and one container"),
             ("cosmos://shop/jobs/", "one database and one container"),
             ("cosmos://shop/jobs/locks/other", "one database and one container"),
+            ("cosmos://shop/jobs/locks?endpoint=https://shop.sqlx.cosmos.azure.com/", "dedicated gateway"),
             ("cosmos://shop/jobs/locks?endpoint=localhost:8081", "must begin with http"),
             ("cosmos://shop/jobs/locks?clock_margin=1s", "2s to 1h"),
         ] {
