@@ -63,7 +63,7 @@ impl Settings {
             (Some(name), _) => Some(name.to_owned()).filter(|name| !name.is_empty()),
             (None, name) if url.hosts().is_empty() => name,
             (None, name) => {
-                // Older clients with the same URL ignore the variable, and must use the same locks.
+                // All clients with this URL must use the same locks, whatever their environment.
                 ignored.extend(name.map(|_| {
                     format!(
                         "{variable} is ignored, because the URL has a host; add {parameter}= to the URL of every \

@@ -3,7 +3,6 @@
 //! Each grant and release must update the index, so only a large collection gets it.
 
 use crate::collection::Collection;
-use crate::connect::Topology;
 use crate::error::{BAD_VALUE, Failure, strange_reply};
 use crate::sharding::indexes;
 use crate::store::StoreInner;
@@ -33,10 +32,6 @@ fn key() -> Document {
 /// The collection in MongoDB's shell.
 fn in_shell(locks: &Collection) -> String {
     format!("db.getSiblingDB({:?}).getCollection({:?})", locks.database, locks.name)
-}
-
-fn by_hand(locks: &Collection) -> String {
-    format!("{}.createIndex({}, {{ name: {NAME:?}, partialFilterExpression: {} }})", in_shell(locks), key(), in_use())
 }
 
 fn advice_if_hidden(locks: &Collection, name: &str) -> String {
@@ -86,16 +81,6 @@ async fn count(locks: &Collection) -> Result<i64> {
     }
 }
 
-async fn is_sharded(locks: &Collection) -> Result<bool> {
-    Ok(Topology::of(&locks.deployment.hello(locks.deployment.answer_by()).await?.body) == Topology::Sharded)
-}
-
-/// Earlier releases take the index for a shard key and refuse to connect, unless their user may read the cluster's
-/// configuration.
-fn advice_if_sharded(locks: &Collection) -> String {
-    format!("once all clients have this version of dlock, run {}", by_hand(locks))
-}
-
 /// Adds the index to a large collection while the locks keep working. Returns the message for `dlock init`, whose last
 /// line names something that is ready.
 pub(crate) async fn add(locks: &Collection) -> Result<String> {
@@ -108,9 +93,6 @@ pub(crate) async fn add(locks: &Collection) -> Result<String> {
             State::Building => format!("{BUILDING}\n{works}"),
             State::Hidden { name } => format!("{}\n{works}", advice_if_hidden(locks, &name)),
             State::Missing if !is_large => works.clone(),
-            State::Missing if is_sharded(locks).await? => {
-                format!("for fast listings, {}\n{works}", advice_if_sharded(locks))
-            }
             State::Missing => match build(locks).await {
                 Ok(()) => format!("created the index {NAME} of {namespace}"),
                 Err(error) if error.is_retryable() => {
@@ -182,9 +164,7 @@ pub(crate) async fn diagnose(diagnosis: &mut Diagnosis, store: &StoreInner) -> R
             diagnosis.ok("index", format!("listings need no index below {MANY_TO_LIST} documents"));
         }
         Ok(State::Missing) => {
-            let advice =
-                if is_sharded(locks).await? { advice_if_sharded(locks) } else { "run `dlock init`".to_owned() };
-            let message = format!("without the index {NAME}, each listing reads the idle locks too; {advice}");
+            let message = format!("without the index {NAME}, each listing reads the idle locks too; run `dlock init`");
             diagnosis.warn("index", message);
         }
         Err(error) if error.kind() == ErrorKind::Unauthorized => {

@@ -112,7 +112,7 @@ pub(crate) async fn shard_key_must_be_the_id() {
     }
     add_idle_locks(&root).await;
     let done = registry().init(&as_user(&url, "root", SECRET).parse().unwrap()).await.unwrap().unwrap();
-    assert!(done.contains("once all clients"), "{done}");
+    assert!(done.contains("created the index"), "{done}");
     let index =
         doc! { "name": "dlock_in_use", "key": { "idle": 1, "_id": 1 }, "partialFilterExpression": { "idle": false } };
     run(&root, "test", doc! { "createIndexes": "ranges", "indexes": [index] }).await;
