@@ -80,7 +80,8 @@ fn postgres() {
     let replica = server.start_replica();
     let is_replicating = || server.sql("SELECT count(*) FROM pg_stat_replication") != "0";
     dlock_fixtures::wait_until("the replica is connected", std::time::Duration::from_secs(30), is_replicating);
-    examine(&url, 1, &["table", "persistence", "replica"]);
+    examine(&url, 1, &["table", "persistence"]);
+    examine(&format!("{url}&allow_two_holders=failover"), 1, &["table", "persistence", "replica"]);
     expect(User::new().dlock(&replica.url(), &["doctor"]), 69, &["replica"]);
 }
 
