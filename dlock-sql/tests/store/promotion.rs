@@ -28,7 +28,7 @@ impl Pair {
     }
 
     fn url(&self, parameters: &str) -> String {
-        format!("{}?op_timeout=10s&{parameters}", self.address.url(&self.primary.url()))
+        format!("postgres://postgres@127.0.0.1:{}/test?op_timeout=10s&{parameters}", self.address.port())
     }
 
     /// Lets the standby catch up, and then keeps all further writes from it.
@@ -46,12 +46,12 @@ impl Pair {
         });
     }
 
-    /// The holders' own address leads nowhere afterwards, so they can't learn of their loss.
     fn fail_over(&mut self) {
         self.crash_and_promote();
         self.address.lead_to(self.standby.port());
     }
 
+    /// This client's address leads nowhere after the failover, so it can't learn of its loss.
     async fn holder(&self, parameters: &str) -> Locks {
         connect(&format!("{}?op_timeout=10s&{parameters}", self.primary.url())).await.unwrap()
     }
