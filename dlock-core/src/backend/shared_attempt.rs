@@ -3,6 +3,7 @@
 use crate::types::mutex::locked;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
+use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::Mutex;
 
 // Rule T4.
@@ -21,16 +22,21 @@ impl<T> Default for SharedAttempt<T> {
 impl<T: Clone + Send + Sync> SharedAttempt<T> {
     /// Waits for the attempt in flight. If there is none, `start` makes one.
     ///
+    /// If the attempt panics, so do its callers, but the next caller starts a new one. tokio panics, for example, if it
+    /// can't start a thread to look up a host name.
+    ///
     /// # Cancel safety
     /// If all callers drop their futures, the next caller continues the attempt.
     pub async fn join(&self, start: impl FnOnce() -> BoxFuture<'static, T> + Send) -> T {
-        let own = self.reuse(|_| false, start);
-        let result = own.clone().await;
+        // `peek` would panic if another caller has just met a panic, and has not removed that attempt yet.
+        let own = locked(&self.0).get_or_insert_with(|| start().shared()).clone();
+        let result = AssertUnwindSafe(own.clone()).catch_unwind().await;
         locked(&self.0).take_if(|attempt| attempt.ptr_eq(&own));
-        result
+        result.unwrap_or_else(|panic| resume_unwind(panic))
     }
 
-    /// Like [`join`](Self::join), but later callers get the same result for as long as it is usable.
+    /// Like [`join`](Self::join), but later callers get the same result for as long as it is usable. The attempt
+    /// must not panic.
     pub(crate) fn reuse(
         &self,
         is_usable: impl FnOnce(&T) -> bool,

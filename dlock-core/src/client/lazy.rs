@@ -2,13 +2,14 @@
 
 use crate::backend::{NoteStore, Parked, SharedAttempt};
 use crate::{
-    Attempt, BoxFuture, Capabilities, Clock, Diagnosis, Error, HolderId, Lease, LockBackend, LockInfo, LockKey,
-    Request, Result,
+    Attempt, BoxFuture, Capabilities, Clock, Diagnosis, Error, ErrorKind, HolderId, Lease, LockBackend, LockInfo,
+    LockKey, Request, Result,
 };
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use std::fmt;
+use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -51,7 +52,7 @@ impl LazyBackend {
         if let Some(backend) = backend.get() {
             return Ok(backend);
         }
-        let connected = attempt.reuse(Result::is_ok, connect).await?;
+        let connected = attempt.reuse(Result::is_ok, || without_panic(connect())).await?;
         let connected = backend.get_or_init(|| connected);
         if is_closed.load(Ordering::SeqCst) {
             connected.close().await?;
@@ -59,6 +60,12 @@ impl LazyBackend {
         }
         Ok(connected)
     }
+}
+
+/// tokio panics if it can't start a thread to look up a host name. The next call must try again.
+fn without_panic(connect: BoxFuture<Connected>) -> BoxFuture<Connected> {
+    let panicked = |_| Err(Error::new(ErrorKind::Unexpected, "the backend panicked while it connected"));
+    AssertUnwindSafe(connect).catch_unwind().map(move |connected| connected.unwrap_or_else(panicked)).boxed()
 }
 
 #[async_trait]
