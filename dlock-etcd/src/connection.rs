@@ -4,7 +4,7 @@ use crate::error::{from_etcd, is_from_server};
 use crate::login::{Credentials, Login, User};
 use dlock_core::backend::{first_success, healthier_host, locked, random_id};
 use dlock_core::{Clock, Moment, Result};
-use etcd_client::{Client, ConnectOptions, GetOptions};
+use etcd_client::{Client, ConnectOptions, Error as EtcdError, GetOptions};
 use std::pin::pin;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
@@ -77,6 +77,8 @@ enum Reason {
 const SHORTEST: Duration = Duration::from_millis(50);
 /// A request waits for this share of its `max_silence` before the client tries the other members.
 const DOUBT_SHARE: u32 = 4;
+/// How the driver's error begins once its task has ended. It has no code of its own.
+const NOT_READY: &str = "Service was not ready";
 
 impl Members {
     /// If the client must log in, it connects immediately. Otherwise, it connects on its first request.
@@ -224,6 +226,15 @@ impl Connection {
     pub(crate) fn doubt(self: &Arc<Self>) {
         if self.hosts() > 1 {
             self.replace(Reason::Doubt);
+        }
+    }
+
+    /// Call this when a request that was sent at `sent` has failed. The driver's task ends if tokio can't start a
+    /// thread to look up the host name, and that client then refuses each request without trying to connect.
+    pub(crate) fn replace_if_dead(self: &Arc<Self>, sent: Moment, error: &EtcdError) {
+        let is_dead = matches!(error, EtcdError::GRpcStatus(status) if status.message().starts_with(NOT_READY));
+        if is_dead && self.current.borrow().created <= sent {
+            self.replace(Reason::Unusable);
         }
     }
 
