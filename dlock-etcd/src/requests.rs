@@ -45,6 +45,9 @@ impl Requests {
         {
             return Err(EtcdError::EndpointError("the client is logging in with its new credentials".into()));
         }
+        if let Err(error) = &answer {
+            self.connection.replace_if_dead(sent, error);
+        }
         if answer.as_ref().is_err_and(may_be_of_one_member) {
             self.connection.doubt();
         }
