@@ -3,7 +3,7 @@
 
 use std::cell::RefCell;
 use std::fmt::{Debug, Write};
-use std::sync::Once;
+use std::sync::{Arc, Mutex, Once};
 use tracing::field::Field;
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
@@ -17,7 +17,7 @@ pub fn take() -> Vec<String> {
     // A subscriber for one thread would miss the events that another test has reached first.
     static INSTALLED: Once = Once::new();
     INSTALLED.call_once(|| {
-        tracing::subscriber::set_global_default(Collector).unwrap();
+        tracing::subscriber::set_global_default(Collector(None)).unwrap();
         tracing::callsite::rebuild_interest_cache();
     });
     EVENTS.take()
@@ -36,7 +36,16 @@ pub fn expect(beginning: &str) -> String {
     found.unwrap_or_else(|| panic!("no event {beginning:?} in {events:#?}")).clone()
 }
 
-struct Collector;
+/// Returns the events of `program`, including those of the threads that the library starts for it.
+pub(crate) fn of_all_threads(program: impl FnOnce()) -> Vec<String> {
+    take();
+    let events = Arc::<Mutex<Vec<String>>>::default();
+    tracing::subscriber::with_default(Collector(Some(events.clone())), program);
+    std::mem::take(&mut events.lock().unwrap())
+}
+
+/// Without a list of its own, it uses that of the thread.
+struct Collector(Option<Arc<Mutex<Vec<String>>>>);
 
 impl Subscriber for Collector {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
@@ -49,7 +58,10 @@ impl Subscriber for Collector {
             "message" => write!(line, " {value:?}").unwrap(),
             name => write!(line, " {name}={value:?}").unwrap(),
         });
-        EVENTS.with_borrow_mut(|events| events.push(line));
+        match &self.0 {
+            Some(events) => events.lock().unwrap().push(line),
+            None => EVENTS.with_borrow_mut(|events| events.push(line)),
+        }
     }
 
     fn new_span(&self, _: &Attributes<'_>) -> Id {
