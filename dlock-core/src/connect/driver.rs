@@ -35,6 +35,7 @@ pub struct Driver {
     refused: Vec<(&'static str, &'static str)>,
     registry_only: Vec<&'static str>,
     has_login: bool,
+    pub(super) has_own_thread: bool,
     pub(super) has_changing_credentials: Arc<Condition>,
     tls: Vec<TlsSchemes>,
 }
@@ -86,6 +87,7 @@ impl Driver {
             refused: Vec::new(),
             registry_only: Vec::new(),
             has_login: false,
+            has_own_thread: false,
             has_changing_credentials: Arc::new(|_| false),
             tls: Vec::new(),
         }
@@ -99,6 +101,17 @@ impl Driver {
         init: impl Fn(StoreUrl) -> BoxFuture<'static, Result<String>> + Send + Sync + 'static,
     ) -> Self {
         self.init = Some(Arc::new(init));
+        self
+    }
+
+    /// Sets whether this driver's clients get a [thread of their own](crate::Locks#threads) by default. They then keep
+    /// their locks while the program's runtime is blocked, and finish their releases when the process exits.
+    ///
+    /// Turn it on if `connect` opens all connections itself. `connect` and the backend's tasks then run on a runtime
+    /// with one thread, so they must not block. Leave it off if the backend uses a pool or a client of the program.
+    #[must_use]
+    pub fn with_own_thread(mut self, own_thread: bool) -> Self {
+        self.has_own_thread = own_thread;
         self
     }
 
