@@ -30,7 +30,8 @@ impl RecordBackend<MemoryStore> {
         lifetime: Lifetime::Lease,
         expires_after_ttls: 1,
         lateness: Duration::from_millis(50),
-        death_seen_within: None,
+        // The store ends with its process.
+        death_seen_within: Some(Duration::ZERO),
         token_survives: TokenSurvives { restart: false, data_loss: true },
         leases_survive_restart: false,
         fence_floor: true,

@@ -3,20 +3,59 @@
 use crate::{Error, ErrorKind, Held, Lock, LockGuard, LostCause, Result};
 use futures_util::FutureExt;
 use std::panic::{AssertUnwindSafe, resume_unwind};
+use tokio_util::task::TaskTracker;
+
+/// What a body gets: the handles of its locks.
+pub(crate) trait Handles {
+    fn each(&self) -> impl Iterator<Item = &Held>;
+
+    /// See [`Held::lend`].
+    fn lend(&self, handles: &TaskTracker) -> Self;
+}
+
+impl Handles for Held {
+    fn each(&self) -> impl Iterator<Item = &Held> {
+        std::iter::once(self)
+    }
+
+    fn lend(&self, handles: &TaskTracker) -> Self {
+        Held::lend(self, handles)
+    }
+}
+
+/// The handles of a body. If the body is dropped before its end, the threads and tasks that it has started go on. So
+/// the release then waits until they have dropped these handles (rule K9).
+struct Loan<H: Handles> {
+    held: H,
+    handles: TaskTracker,
+    has_body_ended: bool,
+}
+
+impl<H: Handles> Drop for Loan<H> {
+    fn drop(&mut self) {
+        if !self.has_body_ended && !self.handles.is_empty() {
+            self.held.each().for_each(|held| held.keep_for(&self.handles));
+        }
+    }
+}
 
 /// Runs `body` until it ends or the lock is lost. Catches a panic, which could end the runtime before a release in the
 /// background.
 #[allow(clippy::future_not_send, reason = "it is `Send` if the body is")]
-pub(crate) async fn until_lost<H, Fut: Future>(
+pub(crate) async fn until_lost<H: Handles, Fut: Future>(
     lost: impl Future<Output = LostCause>,
     body: impl FnOnce(H) -> Fut,
     held: H,
 ) -> Result<std::thread::Result<Fut::Output>, LostCause> {
-    tokio::select! {
+    let mut loan = Loan { held, handles: TaskTracker::new(), has_body_ended: false };
+    let lent = loan.held.lend(&loan.handles);
+    let ended = tokio::select! {
         biased;
         cause = lost => Err(cause),
-        output = AssertUnwindSafe(async move { body(held).await }).catch_unwind() => Ok(output),
-    }
+        output = AssertUnwindSafe(async move { body(lent).await }).catch_unwind() => Ok(output),
+    };
+    loan.has_body_ended = ended.is_ok();
+    ended
 }
 
 /// Ends the locks of a body that was dropped at a loss, and returns that loss.

@@ -188,10 +188,10 @@ impl Lock {
     /// Keeps the lock for at least this long after it was acquired, even if it is released earlier. Machines whose
     /// timers differ by less than that then run a short job only once.
     ///
-    /// The store keeps the lock, so the process may exit after the release, or after [`close`](crate::Locks::close). If
-    /// the process dies before, the lock ends after its TTL. A job that is dropped halfway also counts as finished.
-    /// A job that has failed can call [`Held::cancel_at_least`]. A [`Job`](crate::Job) records its outcome instead,
-    /// and needs no guessed time.
+    /// The store keeps the lock, so the process may [exit](crate::Locks#shutdown) once the guard is released or
+    /// dropped. If the process dies before, the lock ends after its TTL. A job that is dropped halfway also counts as
+    /// finished. A job that has failed can call [`Held::cancel_at_least`]. A [`Job`](crate::Job) records its outcome
+    /// instead, and needs no guessed time.
     ///
     /// Only a lock that is still held at its release is kept. After a loss, including the end of
     /// [`max_hold`](Self::max_hold), the release frees the lock immediately. For example, with an `at_least` of 60 s
@@ -252,7 +252,7 @@ impl Lock {
     ///
     /// # Cancel safety
     /// Cancel-safe: a dropped future leaves no lock and no queue entry behind. Requests in flight are completed in the
-    /// background, which needs a [running runtime](crate::Locks#shutdown).
+    /// [background](crate::Locks#shutdown).
     ///
     /// # Errors
     /// - [`TimedOut`](crate::ErrorKind::TimedOut): the call did not get the lock within
@@ -313,9 +313,9 @@ impl Lock {
     /// ```
     ///
     /// # Cancel safety
-    /// Cancel-safe: a dropped future leaves no lock behind, and sends no further request. The clean-up needs a
-    /// [running runtime](crate::Locks#shutdown). If a future is kept but no longer polled, its lock blocks other
-    /// callers for one TTL (at least a second). The client then releases the lock, and the next poll asks again.
+    /// Cancel-safe: a dropped future leaves no lock behind, and sends no further request. The clean-up runs in the
+    /// [background](crate::Locks#shutdown). If a future is kept but no longer polled, its lock blocks other callers for
+    /// one TTL (at least a second). The client then releases the lock, and the next poll asks again.
     ///
     /// # Errors
     /// The same errors as [`acquire`](Lock::acquire), except `TimedOut`. If the store does not respond, the call fails
@@ -338,32 +338,31 @@ impl Lock {
     /// # async fn add_up(_: dlock_core::FencingToken) -> u32 { 7 }
     /// ```
     ///
-    /// Dropping `body` does not stop a thread or a task that it has started. So if `body` awaits `spawn_blocking` and
-    /// the call is cancelled, as when an HTTP client disconnects, the lock is released while the thread keeps working.
-    /// For such work, move a guard into the closure instead:
+    /// Dropping `body` does not stop a thread or a task that it has started, so give that work `held`. If the call is
+    /// cancelled, as when an HTTP client disconnects, `held` turns invalid immediately. But nobody else gets the lock
+    /// until the work has dropped `held` and its clones, or until the lease ends, which is no longer renewed.
     ///
     /// ```
     /// # use dlock_core as dlocks;
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
-    /// let guard = locks.lock("invoices/42").acquire().await?;
-    /// let render = move || -> dlocks::Result<()> {
+    /// fn render(held: dlocks::Held) -> dlocks::Result<()> {
     ///     for page in 0..10 {
-    ///         guard.check()?; // stops the work if the lock is lost
+    ///         held.check()?;
     ///         render_page(page);
     ///     }
-    ///     Ok(()) // drops the guard, which releases the lock
-    /// };
-    /// tokio::task::spawn_blocking(render).await??;
+    ///     Ok(())
+    /// }
+    /// locks.lock("invoices/42").run(|held| tokio::task::spawn_blocking(|| render(held))).await???;
     /// # Ok(())
     /// # }
     /// # fn render_page(_: u32) {}
     /// ```
     ///
     /// # Cancel safety
-    /// If the future is dropped, `body` is dropped as well, and the lock is released in the background, which needs a
-    /// [running runtime](crate::Locks#shutdown).
+    /// If the future is dropped, `body` is dropped as well. The lock is released in the
+    /// [background](crate::Locks#shutdown) as soon as no work has `held`.
     ///
     /// # Errors
     /// The same errors as [`acquire`](Lock::acquire), and [`LeaseLost`](crate::ErrorKind::LeaseLost) if the lock was
@@ -413,8 +412,8 @@ impl Lock {
     /// call can also end during `body` or after it, so prefer one around `try_acquire`.
     ///
     /// # Cancel safety
-    /// If the future is dropped, `body` is dropped as well, and the lock is released in the background, which needs a
-    /// [running runtime](crate::Locks#shutdown).
+    /// If the future is dropped, `body` is dropped as well, and the lock is released in the
+    /// [background](crate::Locks#shutdown).
     ///
     /// # Errors
     /// The same errors as [`run`](Lock::run), except `TimedOut`.

@@ -2,9 +2,9 @@
 
 use super::assisted::Assisted;
 use super::cleanups::Cleanups;
-use super::runtime::{ClientRuntime, runtime_is_stalled, stall_clock};
+use super::runtime::{ClientRuntime, cooperate, runtime_is_stalled, stall_clock};
 use crate::{BoxFuture, Cancel, Clock, Effect, Error, LockKey, Result};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio_util::task::TaskTracker;
@@ -28,13 +28,14 @@ impl Calls {
             stalled: None,
             cancel: None,
             lock: None,
+            failure: None,
         }
     }
 
     /// Does nothing if the runtime has shut down.
     pub(crate) fn in_background<T>(&self, future: impl Future<Output = Result<T>> + Send + 'static) {
         let token = self.tracker.token();
-        self.runtime.spawn(async move {
+        self.runtime.detach(async move {
             let _token = token;
             if let Err(error) = future.await {
                 log_unreceived(&error);
@@ -80,6 +81,8 @@ pub(crate) struct Call<T: Send + 'static> {
     cancel: Option<Cancel>,
     /// See [`Call::holding`].
     lock: Option<(Cleanups, LockKey)>,
+    /// The result, while the caller yields: see [`cooperative`](super::runtime::cooperative).
+    failure: Option<Error>,
 }
 
 impl<T: Send + 'static> Call<T> {
@@ -120,12 +123,8 @@ impl<T: Send + 'static> Call<T> {
         let calls = self.calls.clone();
         calls.call(calls.runtime.run(self))
     }
-}
 
-impl<T: Send + 'static> Future for Call<T> {
-    type Output = Result<T>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<T>> {
+    fn poll_result(&mut self, context: &mut Context<'_>) -> Poll<Result<T>> {
         // A call that has begun to wait may contain tokio timers, which panic once their runtime has shut down.
         if self.stalled.is_some() || !self.calls.runtime.is_in_this_process() {
             let effect = if self.stalled.is_some() { Effect::Unknown } else { Effect::NotApplied };
@@ -144,6 +143,24 @@ impl<T: Send + 'static> Future for Call<T> {
         calls.runtime.check().map_err(|error| error.with_effect(Effect::Unknown))?;
         self.finish_in_background();
         Poll::Ready(Err(runtime_is_stalled().with_effect(Effect::Unknown)))
+    }
+}
+
+impl<T: Send + 'static> Future for Call<T> {
+    type Output = Result<T>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<T>> {
+        let result = match self.failure.take() {
+            Some(error) => Err(error),
+            None => ready!(self.poll_result(context)),
+        };
+        match result {
+            Err(error) if pin!(cooperate()).poll(context).is_pending() => {
+                self.failure = Some(error);
+                Poll::Pending
+            }
+            result => Poll::Ready(result),
+        }
     }
 }
 

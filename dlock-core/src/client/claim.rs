@@ -3,6 +3,7 @@
 use super::call::Call;
 use super::ending::{Ending, Parking};
 use super::hold::Hold;
+use super::lingering::Lingering;
 use super::queue::{LocalQueue, Terms};
 use super::store::Granted;
 use crate::types::label;
@@ -96,6 +97,15 @@ impl Claim {
         self.shared.granted.lease.deadline()
     }
 
+    /// Ends the hold, but keeps its lease, if work under the lock may still be running.
+    pub(crate) fn linger(&mut self) -> Option<Lingering> {
+        let HoldRef { queue, hold, is_released, .. } = &*self.shared;
+        if !queue.store.runtime().is_in_this_process() {
+            return None;
+        }
+        Lingering::begin(queue, hold).inspect(|_| is_released.store(true, Ordering::Relaxed))
+    }
+
     /// Gives the hold back: see [`end_hold`].
     pub(crate) fn end(&mut self, ticket: Option<Ttl>) -> (Option<LostCause>, Option<Ending>) {
         let HoldRef { queue, hold, is_released, .. } = &*self.shared;
@@ -110,7 +120,11 @@ impl Claim {
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        if !self.shared.is_released.load(Ordering::Relaxed)
+        if self.shared.is_released.load(Ordering::Relaxed) {
+            return;
+        }
+        self.shared.note_drop();
+        if self.linger().is_none()
             && let (_, Some(ending)) = self.end(None)
         {
             let store = &self.shared.queue.store;
@@ -141,7 +155,10 @@ pub(super) fn end_hold(
         let ending = granted.map(|granted| {
             let parking = match (lost, ticket, kept_until) {
                 (None, Some(time), _) => Some(Parking::Ticket(request(label::TICKET).with_ttl(time))),
-                (None, None, Some(until)) => Some(Parking::job(store, request(label::FINISHED), hold.token, until)),
+                // A lingering hold has ended before, but was not lost.
+                (None | Some(LostCause::Released), None, Some(until)) => {
+                    Some(Parking::job(store, request(label::FINISHED), hold.token, until))
+                }
                 _ => None,
             };
             Ending::new(store, queue.settings.key.clone(), granted, parking)

@@ -10,7 +10,6 @@ use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use tokio::runtime::Handle;
-use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 /// The longest chain of cleanups: a cancelled request is granted anyway, its lease is released, and the release
@@ -33,6 +32,8 @@ type CleanupId = (LockKey, u64);
 struct CleanupList {
     pending: BTreeMap<CleanupId, CleanupState>,
     last_number: u64,
+    /// See [`Cleanups::mark_reported`].
+    last_reported: u64,
     /// Since when a shutdown has waited for these keys. A key stays until it has no pending cleanup.
     awaited: BTreeMap<LockKey, Moment>,
     /// How many keys have left `awaited`.
@@ -43,6 +44,21 @@ struct CleanupState {
     /// Fires at the next change. It exists only while a call waits for it, because most cleanups end unobserved.
     signal: Option<CancellationToken>,
     stage: Stage,
+    kind: Kind,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Kind {
+    /// The release of a lease that still blocks others.
+    Release,
+    Other,
+}
+
+/// See [`Cleanups::unfinished`].
+#[derive(Default)]
+pub(super) struct Unfinished {
+    pub(super) releases: usize,
+    pub(super) others: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -84,33 +100,62 @@ impl Cleanups {
         &self.0.exit_warning
     }
 
-    /// A client's own thread ends with the process, and drops nothing. So the returned task takes the end of the
-    /// runtime that has created the client for the end of the program.
-    pub(super) fn watch_creator(&self, creator: &Handle) -> JoinHandle<()> {
-        let watch = CreatorWatch { cleanups: self.clone(), creator: creator.clone() };
-        creator.spawn(async move {
-            let _watch = watch;
-            std::future::pending().await
-        })
+    pub(crate) fn begin(&self, key: &LockKey) -> Cleanup {
+        self.add(key, Stage::FirstAttempt, Kind::Other)
     }
 
-    pub(crate) fn begin(&self, key: &LockKey) -> Cleanup {
-        let cleanup = self.add(key, Stage::FirstAttempt);
-        self.exit_warning().cleanup_has_begun(key);
-        cleanup
+    pub(super) fn begin_release(&self, key: &LockKey) -> Cleanup {
+        self.add(key, Stage::FirstAttempt, Kind::Release)
     }
 
     /// Counts the later tries of a holder, which show a shutdown that the store still fails.
-    pub(super) fn begin_later_tries(&self, key: &LockKey) -> Cleanup {
-        self.add(key, Stage::LaterTries)
+    pub(super) fn begin_later_tries(&self, key: &LockKey, kind: Kind) -> Cleanup {
+        self.add(key, Stage::LaterTries, kind)
     }
 
-    fn add(&self, key: &LockKey, stage: Stage) -> Cleanup {
+    fn add(&self, key: &LockKey, stage: Stage, kind: Kind) -> Cleanup {
         let mut list = locked(&self.0.list);
         list.last_number += 1;
         let id = (key.clone(), list.last_number);
-        list.pending.insert(id.clone(), CleanupState { signal: None, stage });
+        list.pending.insert(id.clone(), CleanupState { signal: None, stage, kind });
         Cleanup { cleanups: self.clone(), id, needs_warning: AtomicBool::new(stage != Stage::LaterTries) }
+    }
+
+    /// The number of the newest cleanup.
+    pub(super) fn last_number(&self) -> u64 {
+        locked(&self.0.list).last_number
+    }
+
+    /// How many cleanups up to this number are pending.
+    pub(super) fn count_up_to(&self, last_number: u64) -> usize {
+        locked(&self.0.list).pending.keys().filter(|(_, number)| *number <= last_number).count()
+    }
+
+    /// Counts the pending cleanups that `close` must report. `began_after` is the last number before `close`. Later
+    /// tries up to that number have their own warnings.
+    pub(super) fn unfinished(&self, began_after: u64) -> Unfinished {
+        let mut unfinished = Unfinished::default();
+        for ((_, number), pending) in &locked(&self.0.list).pending {
+            match (pending.stage, pending.kind) {
+                (Stage::LaterTries, Kind::Other) => {}
+                (Stage::LaterTries, Kind::Release) if *number <= began_after => {}
+                (_, Kind::Release) => unfinished.releases += 1,
+                (_, Kind::Other) => unfinished.others += 1,
+            }
+        }
+        unfinished
+    }
+
+    /// Records that `close` has waited for the pending cleanups, so that the exit does not wait for them again.
+    pub(super) fn mark_reported(&self) {
+        let mut list = locked(&self.0.list);
+        list.last_reported = list.last_number;
+    }
+
+    /// The key of a pending cleanup for which `close` has not waited.
+    pub(super) fn first_unreported(&self) -> Option<LockKey> {
+        let list = locked(&self.0.list);
+        list.pending.keys().find(|(_, number)| *number > list.last_reported).map(|(key, _)| key.clone())
     }
 
     /// Selects the cleanups that begin after this call.
@@ -228,26 +273,5 @@ impl Drop for Cleanup {
         }
         let signal = locked(&self.cleanups.0.list).remove(&self.id);
         signal.inspect(CancellationToken::cancel);
-    }
-}
-
-/// See [`Cleanups::watch_creator`].
-struct CreatorWatch {
-    cleanups: Cleanups,
-    creator: Handle,
-}
-
-impl Drop for CreatorWatch {
-    fn drop(&mut self) {
-        let exit_warning = self.cleanups.exit_warning();
-        exit_warning.has_outlived_creator.set();
-        // A forked child may have inherited a locked mutex.
-        if !exit_warning.is_due() {
-            return;
-        }
-        let first_key = locked(&self.cleanups.0.list).pending.keys().next().map(|(key, _)| key.clone());
-        if let Some(key) = first_key {
-            exit_warning.warn_if_ended(&self.creator, &key);
-        }
     }
 }

@@ -1,6 +1,7 @@
 //! [`Ending`]: releases or parks a lease whose hold is over, and decides what the holder is told (rules K4 and P3).
 
 use super::cleanups::Cleanup;
+use super::destructors::with_thread_locals;
 use super::store::{Granted, Store};
 use crate::backend::Parked;
 use crate::flow::limiter::Class;
@@ -42,9 +43,12 @@ pub(super) struct FinishedJob {
 
 impl Drop for FinishedJob {
     fn drop(&mut self) {
-        if let Some(error) = &self.failure {
-            let key = self.request.key();
-            tracing::warn!(%key, token = %self.token, error = %error.chain(), "the lock was not kept for at_least");
+        if let Some(error) = self.failure.take() {
+            let key = self.request.key().clone();
+            let token = self.token;
+            with_thread_locals(move || {
+                tracing::warn!(%key, %token, error = %error.chain(), "the lock was not kept for at_least");
+            });
         }
     }
 }

@@ -1,5 +1,6 @@
 //! [`Hold`]: one task's use of a lease. It is the only place that says whether the task holds its lock.
 
+use super::lingering::LooseWork;
 use crate::types::mutex::locked;
 use crate::{Deadline, FencingToken, LostCause, Moment};
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
@@ -23,6 +24,7 @@ pub(crate) struct Hold {
     kept_until: AtomicU64,
     /// The label of the task, unless it is the client's label.
     pub(super) label: OnceLock<Arc<str>>,
+    pub(crate) work: LooseWork,
 }
 
 /// A flag that tasks can wait for. Most holds end unwatched, and `SetOnce` would lock a mutex for each of them.
@@ -62,8 +64,8 @@ pub(crate) enum HoldState {
     Offered { until: Moment },
     /// The task holds the lock while the lease is valid, but not beyond `until`, which is the end of `max_hold`.
     Held { until: Moment },
-    /// The lock was lost at `at`. With a margin or `max_hold`, the lease lasts until `stop_by`, so that the task has
-    /// time to stop.
+    /// The lock was lost at `at`. With a margin or `max_hold`, or after [`Hold::give_up`], the lease lasts until
+    /// `stop_by`, so that the task has time to stop.
     Lost { cause: LostCause, at: Moment, stop_by: Moment },
     /// The task has given the lock back or never took it, or the client was closed.
     Released,
@@ -91,8 +93,8 @@ impl Hold {
         now: Moment,
     ) -> Self {
         let state = Mutex::new(HoldState::Offered { until: now + LONGEST_HAND_OVER });
-        let (ended, kept_until, label) = Default::default();
-        Self { lease, token, deadline, margin, state, ended, kept_until, label }
+        let (ended, kept_until, label, work) = Default::default();
+        Self { lease, token, deadline, margin, state, ended, kept_until, label, work }
     }
 
     /// Moves the end of `at_least`, but never to an earlier time.
@@ -153,6 +155,26 @@ impl Hold {
     /// The task gives the lock back. Returns the state before. A lost lock keeps its cause.
     pub(super) fn release(&self, now: Moment) -> HoldState {
         self.change(now, |state| if matches!(state, HoldState::Lost { .. }) { state } else { HoldState::Released })
+    }
+
+    /// Like [`release`](Self::release), but the lease stays until its present deadline. Returns the state before.
+    ///
+    /// Does nothing if `at_least` lasts longer, because parking the lease then keeps the lock for long enough.
+    pub(super) fn give_up(&self, now: Moment) -> HoldState {
+        self.change(now, |state| {
+            let stop_by = self.deadline.at();
+            match state {
+                HoldState::Held { .. } if self.kept_beyond(stop_by).is_none() => {
+                    HoldState::Lost { cause: LostCause::Released, at: Moment::MIN, stop_by }
+                }
+                state => state,
+            }
+        })
+    }
+
+    /// Ends the hold unless its task has received the guard. Returns the state before.
+    pub(super) fn take_back_offer(&self, now: Moment) -> HoldState {
+        self.change(now, |state| if matches!(state, HoldState::Offered { .. }) { HoldState::Released } else { state })
     }
 
     /// Applies the passing of time, and then `next`. Returns the state between the two steps.

@@ -17,11 +17,14 @@
 //! | module | job |
 //! |---|---|
 //! | `claim` | owns a task's hold, and gives it back to its queue |
+//! | `lingering` | keeps a lease while cancelled work may still run under it |
 //! | `ending` | releases or parks a lease whose hold is over |
 //! | `cleanups` | lists the unfinished releases and withdrawals, which `try_acquire` waits for |
 //! | `leaving` | waits for them before a call reports that its wait is over |
 //! | `shutdown` | decides how long `resign`, `stop` and `close` wait for the store |
-//! | `exit_warning` | warns if the runtime ends before a release or a withdrawal |
+//! | `exit` | finishes the releases and leaves the queues while the process exits |
+//! | `exit_warning` | warns if the program's runtime ends before a release or a withdrawal |
+//! | `destructors` | lets a destructor log while its thread ends |
 //! | `parking` | takes over, prolongs and frees parked locks |
 //! | `call`, `assisted`, `runtime` | where requests run |
 //! | `watchdog` | drops an attempt whose task has stopped polling it |
@@ -34,13 +37,16 @@ mod assisted;
 pub(crate) mod call;
 pub(crate) mod claim;
 pub(crate) mod cleanups;
+pub(crate) mod destructors;
 mod ending;
 mod entries;
+mod exit;
 mod exit_warning;
 pub(crate) mod hold;
 mod hold_times;
 pub(crate) mod lazy;
 pub(crate) mod leaving;
+pub(crate) mod lingering;
 pub(crate) mod machine;
 pub(crate) mod metrics;
 mod parking;
@@ -60,9 +66,10 @@ use crate::{Capabilities, Error, ErrorKind, LockBackend, LockInfo, LockKey, Resu
 use call::{Call, Calls};
 use ending::Ending;
 use futures_core::stream::BoxStream;
-use futures_util::future::{join, join_all};
+use futures_util::future::{join_all, join3};
 use futures_util::{StreamExt, TryStreamExt};
 use lazy::LazyBackend;
+use lingering::Lingering;
 use queue::{LocalQueue, QueueSettings, Queues};
 use runtime::ClientRuntime;
 use scopes::Scopes;
@@ -103,10 +110,14 @@ impl Client {
         settings: Settings,
     ) -> Self {
         let store = Arc::new(Store::new(backend, runtime, settings));
+        let queues = Arc::default();
+        if store.runtime().has_own_thread() {
+            exit::register(&store, &queues);
+        }
         Self {
             store,
             scopes: Scopes::default(),
-            queues: Arc::default(),
+            queues,
             lazy,
             capabilities: OnceLock::new(),
             has_warned_of_ttl: AtomicBool::new(false),
@@ -160,8 +171,7 @@ impl Client {
         }
         self.capabilities.get_or_init(|| {
             let capabilities = self.store.backend.capabilities();
-            // The memory store never sees a process die, because it ends with that process.
-            if capabilities.death_seen_within.is_none() && self.store.backend.name() != "memory" {
+            if capabilities.death_seen_within.is_none() && !self.store.runtime().has_own_thread() {
                 self.store.cleanups.exit_warning().is_needed.set();
             }
             capabilities
@@ -211,7 +221,7 @@ impl Client {
         list: impl FnOnce(&str) -> BoxStream<'static, Result<T>>,
     ) -> BoxStream<'static, Result<T>> {
         if let Err(error) = self.store.check_open() {
-            return futures_util::stream::iter([Err(error)]).boxed();
+            return futures_util::stream::once(runtime::cooperative(std::future::ready(Err(error)))).boxed();
         }
         let prefix = match &*self.store.settings.prefix {
             "" => prefix.to_owned(),
@@ -251,6 +261,7 @@ impl Client {
         let calls = Calls { tracker: TaskTracker::new(), ..store.calls.clone() };
         calls.call(async move {
             let is_first = !store.status.closed.is_set();
+            let began_after = store.cleanups.last_number();
             store.status.closed.set();
             store.cleanups.exit_warning().silence();
             store.closing.fire();
@@ -262,6 +273,7 @@ impl Client {
                 store.before_close.wait().await;
             }
             let mut endings = Vec::new();
+            let mut lingering = Vec::new();
             let mut keeps_locks = false;
             for queue in queues.all() {
                 let holds = queue.close();
@@ -269,7 +281,15 @@ impl Client {
                     keeps_locks |= !holds.is_empty();
                     continue;
                 }
-                endings.extend(holds.iter().filter_map(|hold| claim::end_hold(&queue, hold, None).1));
+                for hold in holds {
+                    hold.work.ignore_runtime();
+                    if let Some(kept) = Lingering::begin(&queue, &hold) {
+                        lingering.push((queue.settings.key.clone(), kept));
+                    } else {
+                        endings.extend(claim::end_hold(&queue, &hold, None).1);
+                        hold.work.stop_waiting();
+                    }
+                }
             }
             if is_first {
                 store.shutdown.allow_one_response();
@@ -277,17 +297,30 @@ impl Client {
             // A finished job must keep its lock, so parking may take until the lease ends (rule P3).
             let (parkings, releases) = endings.into_iter().partition(Ending::is_parking);
             let released = store.release_at_shutdown(None, Box::pin(end_all(store.clone(), releases)));
-            let (parked, released) = join(end_all(store.clone(), parkings), released).await;
+            let parked = end_all(store.clone(), parkings);
+            let (parked, released, is_at_work) = join3(parked, released, wait_for_work(store, lingering)).await;
             let ended = parked.and(released);
             if store.runtime().check().is_err() {
                 return ended;
             }
             store.finished_jobs.close();
             store.finished_jobs.wait().await;
-            let closed = store.finish_shutdown(keeps_locks).await;
+            let closed = store.finish_shutdown(keeps_locks || is_at_work, began_after).await;
             ended.and(closed.map_err(|error| error.with_backend(store.backend.name()).during("close", None)))
         })
     }
+}
+
+/// Waits `op_timeout` for the cancelled work under these locks. Returns whether some of it goes on, and keeps its lock.
+async fn wait_for_work(store: &Store, mut locks: Vec<(LockKey, Lingering)>) -> bool {
+    if store.runtime().check().is_ok() {
+        join_all(locks.iter().map(|(_, lock)| lock.wait(store.settings.op_timeout))).await;
+    }
+    locks.retain(|(_, lock)| lock.is_at_work());
+    for (key, _) in &locks {
+        tracing::warn!(%key, "the lock outlasts `close`, because cancelled work still has its `Held`");
+    }
+    !locks.is_empty()
 }
 
 /// Returns the first failure. The guard of a lost lock reports that itself.

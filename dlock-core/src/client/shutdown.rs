@@ -4,7 +4,7 @@
 //! own, but in an outage these limits would add up, and exceed the grace period of the process. So the calls share one
 //! `op_timeout`, which begins with the oldest wait whose release or withdrawal is still pending.
 
-use super::cleanups::Cleanups;
+use super::cleanups::{Cleanups, Unfinished};
 use super::machine::FIRST_ANSWER;
 use super::store::Store;
 use crate::flow::limiter::Limiter;
@@ -147,18 +147,60 @@ impl Store {
     }
 
     /// The last steps of `close`: waits for the calls in flight, and then closes the backend unless `keeps_locks`.
-    pub(super) async fn finish_shutdown(&self, keeps_locks: bool) -> Result<()> {
-        let op_timeout = self.settings.op_timeout;
+    /// Reports the cleanups that are left: see [`Cleanups::unfinished`] for `began_after`.
+    pub(super) async fn finish_shutdown(&self, keeps_locks: bool, began_after: u64) -> Result<()> {
         let progress = self.cleanups.progress();
-        // If a call is still running after this wait, its entry stays in the store until it expires.
+        // The end of a session frees all its entries at once.
+        let ends_sessions = !keeps_locks && self.backend.capabilities().lifetime == Lifetime::Session;
         self.calls.tracker.close();
-        let calls = self.clock.timeout_at(self.clock.now() + op_timeout, self.calls.tracker.wait());
-        let have_ended = self.shutdown.wait(None, calls).await.flatten().is_some();
+        let have_ended = self.shutdown.wait(None, self.calls_ended(ends_sessions, began_after)).await == Some(true);
         let is_down = !have_ended && self.cleanups.progress() == progress;
-        if keeps_locks {
-            // The renewals need the connections, and closing a session would free its locks.
+        let unfinished = self.cleanups.unfinished(began_after);
+        // The renewals of kept locks need the connections, and closing a session would free its locks.
+        let closed = if keeps_locks { Ok(()) } else { self.disconnect(is_down).await };
+        self.cleanups.mark_reported();
+        if ends_sessions { closed } else { self.report(&unfinished).and(closed) }
+    }
+
+    /// Waits `op_timeout` for the calls in flight, and as long again whenever the store has worked off some of the
+    /// releases meanwhile. Returns whether the calls have ended.
+    async fn calls_ended(&self, ends_sessions: bool, began_after: u64) -> bool {
+        let releases = || self.cleanups.unfinished(began_after).releases;
+        let mut left_before = releases();
+        loop {
+            let limit = self.clock.now() + self.settings.op_timeout;
+            if self.clock.timeout_at(limit, self.calls.tracker.wait()).await.is_some() {
+                return true;
+            }
+            let left = releases();
+            if ends_sessions || left == 0 || left >= left_before {
+                return false;
+            }
+            left_before = left;
+        }
+    }
+
+    fn report(&self, unfinished: &Unfinished) -> Result<()> {
+        let Unfinished { releases, others } = *unfinished;
+        if others > 0 {
+            tracing::warn!(
+                requests = others,
+                "the client is closed before the store has confirmed all withdrawals; if the process exits now, others \
+                 may wait until its entries expire"
+            );
+        }
+        if releases == 0 {
             return Ok(());
         }
+        let locks = if releases == 1 { "1 lock".to_owned() } else { format!("{releases} locks") };
+        let message = format!(
+            "the store has not confirmed the release of {locks} in time; others may wait until the leases expire"
+        );
+        Err(self.locate(Error::new(ErrorKind::Unavailable, message).assumed().with_effect(Effect::Unknown)))
+    }
+
+    async fn disconnect(&self, is_down: bool) -> Result<()> {
+        let op_timeout = self.settings.op_timeout;
         self.end_later_tries().await;
         // The end of a session frees all its entries, so it is worth a short wait even in an outage.
         let short_wait = self.shutdown.one_response().max(op_timeout / 5);

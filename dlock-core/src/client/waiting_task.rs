@@ -17,6 +17,7 @@ impl LocalQueue {
         // Check the client while the state is locked, so that `close` finds every waiter.
         let (entered, actions, _in_flight) = self.step(|machine, now| {
             self.store.check_open()?;
+            machine.pause_until(self.store.paused_until(now));
             let task = machine.arrive(sender, terms, has_limit, now);
             Ok::<_, Error>((task, now, machine.waits_for_runtime()))
         });

@@ -38,7 +38,8 @@ pub struct Config {
     pub local_window: Option<Duration>,
     /// See [`LocksBuilder::label`].
     pub label: Option<String>,
-    /// Whether the client and its connections run on a thread of their own: see [`LocksBuilder::own_thread`].
+    /// Whether the client and its connections run on a [thread of their own](Locks#threads). By default, they do if the
+    /// store's [driver allows it](crate::backend::Driver::with_own_thread).
     pub own_thread: Option<bool>,
     /// Whether the client connects only when it is first used, so that a service can start while the store is down.
     /// Until it is connected, each call tries to connect, and returns the error if that fails.
@@ -81,7 +82,9 @@ impl Config {
         self.wait_through_outages = self.wait_through_outages.or(Some(url.flag("wait_through_outages")?));
         self.local_window = self.local_window.or(url.duration("local_window")?);
         self.prefix = self.prefix.take().or_else(|| url.param("prefix").map(str::to_owned));
-        self.own_thread = self.own_thread.or(Some(url.flag("own_thread")?));
+        if url.param("own_thread").is_some() {
+            self.own_thread = self.own_thread.or(Some(url.flag("own_thread")?));
+        }
         self.lazy = self.lazy.or(Some(url.flag("lazy")?));
         self.label = self.label.take().or_else(|| url.param("label").map(str::to_owned));
         Ok(())

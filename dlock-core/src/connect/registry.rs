@@ -13,6 +13,7 @@ use crate::{Error, ErrorKind, LockBackend, Locks, Moment, Result, StoreUrl};
 use futures_util::FutureExt;
 use std::path::Path;
 use std::sync::Arc;
+use tracing::Instrument;
 
 pub use super::driver::Driver;
 
@@ -148,20 +149,20 @@ impl Registry {
         }
         let runtime = match own_thread {
             Some(runtime) => runtime,
-            None if settings.own_thread == Some(true) => ClientRuntime::own_thread()?,
+            None if settings.own_thread.unwrap_or_else(|| self.allows_own_thread(&url)) => ClientRuntime::own_thread()?,
             None => ClientRuntime::current()?,
         };
         let connect = {
             let (registry, url, runtime) = (self.clone(), settings.url.clone(), runtime.clone());
             move || {
                 let (registry, url) = (registry.clone(), url.clone());
-                runtime.run(async move { registry.connect_stores(&url).await }).boxed()
+                runtime.run(async move { registry.connect_stores(&url).await }.in_current_span()).boxed()
             }
         };
         let mut lazy = None;
         let backend: Arc<dyn LockBackend> = if settings.lazy == Some(true) {
             Arc::new(lazy.insert(LazyBackend::new(self.name_of(&settings.url)?, connect)).clone())
-        } else if settings.own_thread == Some(true) {
+        } else if runtime.has_own_thread() {
             connect().await?
         } else {
             self.connect_stores(&settings.url).await?
@@ -171,6 +172,11 @@ impl Registry {
         let locks = builder.build_on(runtime, lazy).map_err(|error| url.without_doubtful_parts(error))?;
         locks.0.store.location.get_or_init(|| url.location());
         Ok(locks)
+    }
+
+    fn allows_own_thread(&self, url: &StoreUrl) -> bool {
+        let stores = url.stores_of_move().map_or_else(|| vec![url.clone()], Vec::from);
+        stores.iter().all(|store| self.driver_of(store.scheme()).is_some_and(|driver| driver.has_own_thread))
     }
 
     /// The drivers, in the order in which they are asked for a URL.

@@ -6,6 +6,7 @@ use super::notes::{Decision, JobNotes};
 use super::outlook;
 use super::report::Report;
 use crate::client::call::Call;
+use crate::client::destructors::with_thread_locals;
 use crate::flow::retry::Stake;
 use crate::types::label;
 use crate::types::ledger::{Ledger, Run, millis, time_at};
@@ -207,7 +208,7 @@ impl JobGuard {
     /// until it is closed.
     ///
     /// # Cancel safety
-    /// Cancel-safe: the call is completed in the background, which needs a [running runtime](crate::Locks#shutdown).
+    /// Cancel-safe: the call is completed in the [background](crate::Locks#shutdown).
     ///
     /// # Errors
     /// After each error, the job may run again, and the client logs a warning.
@@ -221,7 +222,7 @@ impl JobGuard {
     /// everyone who can read the store.
     ///
     /// # Cancel safety
-    /// Cancel-safe: the call is completed in the background, which needs a [running runtime](crate::Locks#shutdown).
+    /// Cancel-safe: the call is completed in the [background](crate::Locks#shutdown).
     ///
     /// # Errors
     /// The errors of [`Locks::inspect`](crate::Locks::inspect). The run then shows as never ended.
@@ -232,7 +233,7 @@ impl JobGuard {
     /// Like dropping the guard, but waits until the run is recorded as cancelled.
     ///
     /// # Cancel safety
-    /// Cancel-safe: the call is completed in the background, which needs a [running runtime](crate::Locks#shutdown).
+    /// Cancel-safe: the call is completed in the [background](crate::Locks#shutdown).
     ///
     /// # Errors
     /// The same errors as [`fail`](Self::fail).
@@ -400,23 +401,31 @@ impl Drop for Unrecorded {
         if let Some(success) = &self.success {
             self.held.store().jobs().forget(self.held.key(), success);
         }
-        if let Some(error) = &self.why {
-            let key = self.held.key();
+        if let Some(error) = self.why.take() {
+            let key = self.held.key().clone();
             let token = self.held.token();
-            tracing::warn!(
-                %key,
-                %token,
-                error = %error.chain(),
-                "the outcome of the job was not recorded, so it may run again"
-            );
+            with_thread_locals(move || {
+                tracing::warn!(
+                    %key,
+                    %token,
+                    error = %error.chain(),
+                    "the outcome of the job was not recorded, so it may run again"
+                );
+            });
         }
     }
 }
 
 impl Drop for JobGuard {
     fn drop(&mut self) {
-        if self.open.is_some() {
-            drop(self.end(RunState::Cancelled, ""));
+        if let Some(open) = self.open.take()
+            && self.runtime().is_in_this_process()
+        {
+            if open.lock.is_some() {
+                self.note_drop();
+            }
+            let mut guard = Self { held: self.held(), open: Some(open) };
+            with_thread_locals(move || drop(guard.end(RunState::Cancelled, "")));
         }
     }
 }

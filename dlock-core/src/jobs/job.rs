@@ -9,7 +9,7 @@ use super::rules::{Replica, Rules};
 use crate::api::body::until_lost;
 use crate::api::spans;
 use crate::backend::{Note, random_id};
-use crate::client::runtime::cooperate;
+use crate::client::runtime::{cooperate, cooperative};
 use crate::patterns::into_lock::check_client;
 use crate::types::label;
 use crate::types::ledger::{self, Millis, Occasion, millis, millis_at};
@@ -293,8 +293,8 @@ impl Job {
     /// ```
     ///
     /// # Cancel safety
-    /// If the future is dropped, `body` is dropped as well, and the run is recorded as cancelled in the background,
-    /// which needs a [running runtime](crate::Locks#shutdown).
+    /// If the future is dropped, `body` is dropped as well, and the run is recorded as cancelled in the
+    /// [background](crate::Locks#shutdown).
     ///
     /// # Errors
     /// The error of `body`, and those of [`Lock::run`] and [`begin`](Self::begin).
@@ -330,8 +330,8 @@ impl Job {
     /// caller has the guard, the call starts again.
     ///
     /// # Cancel safety
-    /// Cancel-safe: a dropped future leaves no lock behind. The clean-up needs a
-    /// [running runtime](crate::Locks#shutdown). The history may show a cancelled run.
+    /// Cancel-safe: a dropped future leaves no lock behind. The clean-up runs in the
+    /// [background](crate::Locks#shutdown). The history may show a cancelled run.
     ///
     /// # Errors
     /// The errors of [`Lock::acquire`] and [`check`](Self::check), [`OutOfAttempts`](ErrorKind::OutOfAttempts) and
@@ -342,13 +342,13 @@ impl Job {
 
     fn begin_unstarted(&self) -> BoxFuture<Result<JobOutcome<JobGuard>>> {
         let this = self.clone();
-        Box::pin(async move {
+        Box::pin(cooperative(async move {
             let call = this.call()?;
             match this.start(&call).await? {
                 Ok(guard) => Ok(JobOutcome::Ran(guard)),
                 Err(skip) => call.outcome(skip),
             }
-        })
+        }))
     }
 
     /// Like [`begin`](Self::begin), for a caller that already holds the job's lock, for example through [`Locks::all`].

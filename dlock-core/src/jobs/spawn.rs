@@ -26,9 +26,9 @@ impl Job {
     ///   request an hour, to check that the store still knows its schedule.
     ///
     /// If the lock is lost, the future of `work` is dropped. A job with an id ends when the id is done. The task runs
-    /// on the caller's tokio runtime, or else on the client's. Dropping the handle does not stop it. `work` must not
-    /// block its thread, or the client can't renew its locks. For blocking work, use
-    /// [`blocking::Job::spawn`](crate::blocking::Job::spawn).
+    /// on the caller's tokio runtime, or else on the client's, where `work` must not block, or the client can't renew
+    /// its locks. For blocking work, use [`blocking::Job::spawn`](crate::blocking::Job::spawn). Dropping the handle
+    /// does not stop the task.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -38,7 +38,6 @@ impl Job {
     /// let report = locks.job("report").schedule(schedule).spawn(|held| send_report(held.scheduled_at()))?;
     /// // At shutdown:
     /// report.stop().await?;
-    /// locks.close().await?;
     /// # Ok(())
     /// # }
     /// # async fn send_report(_: Option<std::time::SystemTime>) -> std::io::Result<()> { Ok(()) }
@@ -104,13 +103,13 @@ impl SpawnedJob {
     /// The work sees the request in [`Held::stopping`], so a long run can save its progress and return an error. That
     /// is an interruption, and another replica takes over. `Ok` is a success, also after this call.
     ///
-    /// When the call returns, a standby has also left the store's queue, so the process may exit without `close`.
+    /// When the call returns, a standby has also left the store's queue.
     /// During an outage, all calls of a [shutdown](crate::Locks#shutdown) together wait for about one `op_timeout`.
     /// This call then logs a warning, returns `Ok`, and keeps trying in the background. Only a run that has succeeded
     /// waits for its record until its lease ends.
     ///
     /// # Cancel safety
-    /// Cancel-safe: a call that has started is completed in the background, as long as the runtime runs. So a timeout
+    /// Cancel-safe: a call that has started is completed in the [background](crate::Locks#shutdown). So a timeout
     /// around it limits only the wait.
     ///
     /// # Errors

@@ -5,6 +5,7 @@ use super::into_lock::{IntoLock, add_settings, check_client};
 use super::scope_wait::wait_inside;
 use crate::api::acquire::{MAX_EXPIRED, expired_too_often};
 use crate::client::machine::FIRST_ANSWER;
+use crate::client::runtime::cooperative;
 use crate::client::watchdog::while_polled;
 use crate::flow::retry::Stake;
 use crate::{AllGuard, AllHeld, Effect, Error, HolderId, Lock, LockGuard, Locks, Mode, Moment, Result};
@@ -112,42 +113,42 @@ impl AllLocks {
     /// poll, the call starts again.
     ///
     /// # Cancel safety
-    /// Cancel-safe: a dropped future leaves no lock and no queue entry behind. The clean-up needs a
-    /// [running runtime](crate::Locks#shutdown).
+    /// Cancel-safe: a dropped future leaves no lock and no queue entry behind. The clean-up runs in the
+    /// [background](crate::Locks#shutdown).
     ///
     /// # Errors
     /// The same errors as [`Lock::acquire`]. After an error, no lock is held. More than [`MAX_LOCKS`](Self::MAX_LOCKS)
     /// locks, or a lock of another client, are [`InvalidConfig`](crate::ErrorKind::InvalidConfig).
     pub fn acquire(&self) -> impl Future<Output = Result<AllGuard>> + Send + use<> {
         let this = self.clone();
-        async move {
+        cooperative(async move {
             let limit = this.parts.iter().filter_map(|lock| lock.0.wait_at_most).min();
             let time_up = limit.map(|limit| this.locks.clock().now() + limit);
             // A limit of zero means one attempt, which has all of `op_timeout`.
             let tried_by = if limit == Some(Duration::ZERO) { Moment::MAX } else { time_up.unwrap_or(Moment::MAX) };
             this.attempt(limit, |attempt| attempt.wait(time_up, tried_by)).await
-        }
+        })
     }
 
     /// Acquires all locks if they are free now. Otherwise, holds none and returns `None`. Two calls at the same time
     /// whose locks only overlap may both get `None`.
     ///
     /// # Cancel safety
-    /// Cancel-safe: a dropped future leaves no lock behind. The clean-up needs a
-    /// [running runtime](crate::Locks#shutdown).
+    /// Cancel-safe: a dropped future leaves no lock behind. The clean-up runs in the
+    /// [background](crate::Locks#shutdown).
     ///
     /// # Errors
     /// The same errors as [`acquire`](Self::acquire), except `TimedOut`.
     pub fn try_acquire(&self) -> impl Future<Output = Result<Option<AllGuard>>> + Send + use<> {
         let this = self.clone();
-        async move { this.attempt(None, Attempt::try_once).await }
+        cooperative(async move { this.attempt(None, Attempt::try_once).await })
     }
 
     /// Waits for all locks, runs `body`, and releases them. If one of them is lost, `body` is dropped.
     ///
     /// # Cancel safety
-    /// If the future is dropped, `body` is dropped as well, and the locks are released in the background, which needs a
-    /// [running runtime](crate::Locks#shutdown).
+    /// If the future is dropped, `body` is dropped as well, and the locks are released in the
+    /// [background](crate::Locks#shutdown).
     ///
     /// # Errors
     /// The same errors as [`Lock::run`].

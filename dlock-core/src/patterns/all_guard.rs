@@ -1,12 +1,13 @@
 //! [`AllGuard`] holds several locks, and [`AllHeld`] shows whether they are still held.
 
-use crate::api::body::{Fallible, end_after_loss, until_lost};
+use crate::api::body::{Fallible, Handles, end_after_loss, until_lost};
 use crate::{Error, ErrorKind, FencingToken, Finished, Held, LockGuard, LostCause, Result};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio_util::task::TaskTracker;
 
 /// Starts all releases at once. The future reports a lost lock rather than any other error.
 pub(super) fn release(guards: Vec<LockGuard>) -> impl Future<Output = Result<()>> + Send {
@@ -95,6 +96,16 @@ impl Deref for AllGuard {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct AllHeld(Arc<[(String, Held)]>);
+
+impl Handles for AllHeld {
+    fn each(&self) -> impl Iterator<Item = &Held> {
+        self.iter().map(|(_, held)| held)
+    }
+
+    fn lend(&self, handles: &TaskTracker) -> Self {
+        Self(self.iter().map(|(key, held)| (key.to_owned(), held.lend(handles))).collect())
+    }
+}
 
 impl AllHeld {
     /// The lock with this key, as it was given to [`Locks::all`](crate::Locks::all).

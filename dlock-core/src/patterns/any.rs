@@ -4,6 +4,7 @@ use super::into_lock::{IntoLock, add_settings, check_client};
 use crate::api::acquire::wait_for_cleanup;
 use crate::client::cleanups::Selection;
 use crate::client::machine::{FIRST_ANSWER, GRACE};
+use crate::client::runtime::cooperative;
 use crate::client::watchdog::while_polled;
 use crate::flow::retry::Stake;
 use crate::{Error, ErrorKind, Held, Lock, LockGuard, LockKey, Locks, Moment, Result};
@@ -67,8 +68,8 @@ impl AnyLock {
     /// `op_timeout` after the grant.
     ///
     /// # Cancel safety
-    /// Cancel-safe: a dropped future leaves no lock and no queue entry behind. The clean-up needs a
-    /// [running runtime](crate::Locks#shutdown).
+    /// Cancel-safe: a dropped future leaves no lock and no queue entry behind. The clean-up runs in the
+    /// [background](crate::Locks#shutdown).
     ///
     /// # Errors
     /// The same errors as [`Lock::acquire`]. No locks, more than [`MAX_LOCKS`](Self::MAX_LOCKS), or a lock of another
@@ -132,21 +133,21 @@ impl AnyLock {
     /// unfinished releases of them, for `op_timeout` at most. It then takes the first lock that such a release frees.
     ///
     /// # Cancel safety
-    /// Cancel-safe: a dropped future leaves no lock behind. The clean-up needs a
-    /// [running runtime](crate::Locks#shutdown).
+    /// Cancel-safe: a dropped future leaves no lock behind. The clean-up runs in the
+    /// [background](crate::Locks#shutdown).
     ///
     /// # Errors
     /// The same errors as [`acquire`](Self::acquire), except `TimedOut`. If the request for one lock fails, the later
     /// ones are not tried.
     pub fn try_acquire(&self) -> impl Future<Output = Result<Option<LockGuard>>> + Send + use<> {
         let this = self.clone();
-        async move {
+        cooperative(async move {
             loop {
                 if let Some(tried) = while_polled(&this.locks.0.store, this.clone().try_each()).await {
                     return tried;
                 }
             }
-        }
+        })
     }
 
     /// Waits for one of the locks, runs `body`, and releases the lock.

@@ -182,6 +182,20 @@ impl Task {
     }
 }
 
+impl Drop for Control {
+    /// A runtime that ends may drop the task during its work. The task's handles must not keep the `Held` of that work,
+    /// or the exit would take it for a thread that still runs.
+    fn drop(&mut self) {
+        self.report.send_if_modified(|state| {
+            let is_working = matches!(state, State::Working(_));
+            if is_working {
+                *state = State::Waiting;
+            }
+            is_working
+        });
+    }
+}
+
 impl Control {
     pub(crate) fn is_stopping(&self) -> bool {
         self.stop.is_cancelled()

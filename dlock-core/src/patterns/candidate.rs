@@ -30,7 +30,7 @@ impl Election {
     /// Each term calls `work`. If it panics, or returns without having seen a loss, the candidate resigns permanently,
     /// with a warning. So a leader without work passes `|_| std::future::pending()`, and work that can fail belongs
     /// in [`spawn_fallible`](Self::spawn_fallible). The task runs on the caller's tokio runtime, or else on the
-    /// client's. So `work` must not block its thread, or the client can't renew its locks. For blocking work, use
+    /// client's, where `work` must not block, or the client can't renew its locks. For blocking work, use
     /// [`blocking::Election::run`](crate::blocking::Election::run).
     ///
     /// An error of [`campaign`](Self::campaign) ends the candidate, with one exception. On a
@@ -148,7 +148,7 @@ impl Election {
 }
 
 /// A candidate in the background: see [`Election::spawn`]. Dropping the last clone stops the work, and resigns in the
-/// background, which needs a [running runtime](crate::Locks#shutdown).
+/// [background](crate::Locks#shutdown).
 #[derive(Clone, Debug)]
 #[must_use = "dropping the last handle leaves the election"]
 #[non_exhaustive]
@@ -206,14 +206,15 @@ impl Candidate {
         }
     }
 
-    /// Drops the work, then lets the next candidate lead, and leaves the election. This applies to all clones.
+    /// Drops the work, then lets the next candidate lead, and leaves the election. This applies to all clones. If a
+    /// thread of the work still has its [`Held`], the next candidate [waits for that thread](crate::Lock::run).
     ///
-    /// When the call returns, a standby has also left the store's queue, so the process may exit without
-    /// [`close`](crate::Locks::close). During an outage, all calls of a [shutdown](crate::Locks#shutdown) together wait
-    /// for about one `op_timeout`. A standby then logs a warning, returns `Ok`, and keeps trying in the background.
+    /// When the call returns, a standby has also left the store's queue. During an outage, all calls of a
+    /// [shutdown](crate::Locks#shutdown) together wait for about one `op_timeout`. A standby then logs a warning,
+    /// returns `Ok`, and keeps trying in the background.
     ///
     /// # Cancel safety
-    /// Cancel-safe: a call that has started is completed in the background, as long as the runtime runs.
+    /// Cancel-safe: a call that has started is completed in the [background](crate::Locks#shutdown).
     ///
     /// # Errors
     /// The error that has ended the candidate earlier, or one of [`Leadership::resign`](crate::Leadership::resign).

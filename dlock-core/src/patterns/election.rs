@@ -3,7 +3,9 @@
 use crate::api::body::until_lost;
 use crate::api::spans;
 use crate::backend::random_id;
+use crate::client::destructors::with_thread_locals;
 use crate::client::metrics::ClientMetrics;
+use crate::client::runtime::cooperate;
 use crate::flow::retry::{Stake, Verdict};
 use crate::types::fork::Process;
 use crate::types::label;
@@ -103,9 +105,7 @@ impl Election {
     /// Waits until this candidate is the leader, also through outages of the store. `address` is what observers see.
     ///
     /// # Cancel safety
-    /// Cancel-safe: a dropped future leaves the queue in the background, which needs a
-    /// [running runtime](Locks#shutdown). So if a `select!` ends the campaign at shutdown, await [`Locks::close`] next.
-    /// Otherwise, the store may elect the process after its exit, and nobody leads until that lease expires.
+    /// Cancel-safe: a dropped future leaves the queue in the [background](Locks#shutdown).
     ///
     /// # Errors
     /// The same errors as [`Lock::acquire`], except `TimedOut` and `Unavailable`. So a wrong password fails
@@ -131,6 +131,7 @@ impl Election {
             let bytes = lock.0.label().len();
             if bytes > Request::MAX_LABEL_BYTES {
                 let message = format!("the address has {bytes} bytes; use at most {}", Request::MAX_LABEL_BYTES);
+                cooperate().await;
                 return Err(Error::invalid_config(message));
             }
             let mut retry = lock.0.client.store.retry(Stake::Wait, Moment::MAX);
@@ -168,8 +169,8 @@ impl Election {
     /// fails.
     ///
     /// # Cancel safety
-    /// If the future is dropped, `body` is dropped as well, and the leader resigns in the background, which needs a
-    /// [running runtime](crate::Locks#shutdown).
+    /// If the future is dropped, `body` is dropped as well, and the leader resigns in the
+    /// [background](crate::Locks#shutdown).
     ///
     /// # Errors
     /// The same errors as [`campaign`](Self::campaign).
@@ -254,8 +255,8 @@ pub(crate) fn log_resignation(resigned: Result<()>) {
     }
 }
 
-/// The term of a leader. Stop leading when it is [`lost`](Held::lost). Dropping this value resigns in the background,
-/// which needs a [running runtime](crate::Locks#shutdown).
+/// The term of a leader. Stop leading when it is [`lost`](Held::lost). Dropping this value resigns in the
+/// [background](crate::Locks#shutdown).
 #[derive(Debug)]
 #[must_use = "dropping this value resigns"]
 #[non_exhaustive]
@@ -274,7 +275,9 @@ impl Drop for Term {
     fn drop(&mut self) {
         if self.process.is_current() {
             self.metrics.term_ended();
-            tracing::info!(key = %self.key, token = %self.token, "the leader's term has ended");
+            let key = self.key.clone();
+            let token = self.token;
+            with_thread_locals(move || tracing::info!(%key, %token, "the leader's term has ended"));
         }
     }
 }

@@ -5,6 +5,7 @@ use super::into_lock::{IntoLock, check_client};
 use super::scope_wait::Wait;
 use crate::api::body::{Fallible, end_after_loss, until_lost};
 use crate::client::machine::timed_out;
+use crate::client::runtime::cooperative;
 use crate::client::watchdog::while_polled;
 use crate::types::mutex::locked;
 use crate::{Error, ErrorKind, Finished, Held, HolderId, Lock, LockGuard, LockKey, Locks, Mode, Moment, Result};
@@ -71,8 +72,8 @@ impl Scope {
     /// leaves the queue, and joins it again at the next poll.
     ///
     /// # Cancel safety
-    /// Cancel-safe: a dropped future leaves no lock and no queue entry behind. The clean-up needs a
-    /// [running runtime](crate::Locks#shutdown).
+    /// Cancel-safe: a dropped future leaves no lock and no queue entry behind. The clean-up runs in the
+    /// [background](crate::Locks#shutdown).
     ///
     /// # Errors
     /// The same errors as [`Lock::acquire`], and:
@@ -83,10 +84,10 @@ impl Scope {
     pub fn acquire<L: IntoLock>(&self, lock: L) -> impl Future<Output = Result<ScopedGuard>> + Send + use<L> {
         let scope = self.0.clone();
         let lock = lock.into_lock(&scope.locks);
-        async move {
+        cooperative(async move {
             let time_up = lock.0.wait_at_most.map(|limit| scope.locks.clock().now() + limit);
             scope.attempt(|| scope.clone().wait(lock.clone(), time_up)).await
-        }
+        })
     }
 
     /// Like [`acquire`](Self::acquire), but returns `None` if others hold the lock, or if another call of this scope is
@@ -103,14 +104,14 @@ impl Scope {
     ) -> impl Future<Output = Result<Option<ScopedGuard>>> + Send + use<L> {
         let scope = self.0.clone();
         let lock = lock.into_lock(&scope.locks);
-        async move { scope.attempt(|| scope.clone().try_once(lock.clone())).await }
+        cooperative(async move { scope.attempt(|| scope.clone().try_once(lock.clone())).await })
     }
 
     /// Acquires a lock, runs `body`, and gives the lock back: see [`Lock::run`].
     ///
     /// # Cancel safety
-    /// If the future is dropped, `body` is dropped as well, and the lock is given back in the background, which needs a
-    /// [running runtime](crate::Locks#shutdown).
+    /// If the future is dropped, `body` is dropped as well, and the lock is given back in the
+    /// [background](crate::Locks#shutdown).
     ///
     /// # Errors
     /// The same errors as [`acquire`](Self::acquire), and [`LeaseLost`](ErrorKind::LeaseLost) if the lock was lost

@@ -314,3 +314,87 @@ fn busy_runtime_is_not_called_parked() {
         }
     });
 }
+
+/// Returns a registry whose driver fails unless it connects on the thread of a client.
+fn registry_that_needs_a_thread(own_thread: bool) -> Registry {
+    let driver = Driver::new("test", &["test"], &[], |_| {
+        Box::pin(async {
+            match std::thread::current().name() {
+                Some("dlock-client") => Ok(Arc::new(Memory::new()) as Arc<dyn LockBackend>),
+                _ => Err(Error::new(ErrorKind::Unsupported, "this is the program's thread")),
+            }
+        })
+    });
+    Registry::new().with(if own_thread { driver.with_own_thread(true) } else { driver })
+}
+
+#[tokio::test]
+async fn driver_sets_the_default_of_own_thread_and_the_url_overrides_it() {
+    for (opts_in, url, expected) in [
+        (false, "test:", false),
+        (false, "test:?own_thread", true),
+        (true, "test:", true),
+        (true, "test:?lazy=true", true),
+        (true, "test:?own_thread=false", false),
+    ] {
+        let call = async { registry_that_needs_a_thread(opts_in).connect(url).await?.inspect("a").await };
+        assert_eq!(call.await.is_ok(), expected, "{url}, {opts_in}");
+    }
+}
+
+/// With a thread of its own, the client would leave the runtime idle, and tokio would skip to each timeout.
+#[tokio::test(start_paused = true)]
+async fn memory_store_serves_a_test_with_paused_time() {
+    let locks = Registry::new().connect("memory:paused?local_window=0s").await.unwrap();
+    let began = tokio::time::Instant::now();
+    let work = || locks.lock("a").run(|_| tokio::time::sleep(3_600 * SECOND));
+    let all = futures_util::future::try_join_all((0..20).map(|_| work()));
+    tokio::time::timeout(21 * 3_600 * SECOND, all).await.unwrap().unwrap();
+    assert_eq!(began.elapsed().as_secs(), 20 * 3_600);
+}
+
+#[tokio::test]
+async fn lazy_client_connects_again_after_a_panic() {
+    static HAS_PANICKED: AtomicBool = AtomicBool::new(false);
+    let registry = Registry::new().with(Driver::new("test", &["test"], &[], |_| {
+        Box::pin(async {
+            assert!(HAS_PANICKED.swap(true, Ordering::SeqCst), "the OS can't spawn a thread");
+            Ok(Arc::new(Memory::new()) as Arc<dyn LockBackend>)
+        })
+    }));
+    let locks = registry.connect("test:?lazy=true").await.unwrap();
+    assert_eq!(locks.inspect("a").await.unwrap_err().kind(), ErrorKind::Unexpected);
+    locks.inspect("a").await.unwrap();
+}
+
+#[tokio::test]
+async fn task_that_repeats_a_failing_call_lets_other_tasks_run() {
+    async fn yields(call: impl AsyncFn() -> bool) -> bool {
+        let other = tokio::spawn(async {});
+        for _ in 0..1_000 {
+            assert!(call().await, "the call fails");
+        }
+        other.is_finished()
+    }
+
+    let closed = Locks::new(Memory::new()).unwrap();
+    closed.close().await.unwrap();
+    // The second client refuses the key.
+    for (locks, key) in [(closed, "a"), (Locks::new(Memory::new()).unwrap(), "")] {
+        let job = locks.job(key).once_for("1");
+        let results = [
+            yields(async || locks.lock(key).run(async |_| ()).await.is_err()).await,
+            yields(async || locks.lock(key).try_acquire().await.is_err()).await,
+            yields(async || locks.election(key).campaign("here").await.is_err()).await,
+            yields(async || locks.all([key]).acquire().await.is_err()).await,
+            yields(async || locks.all([key]).try_acquire().await.is_err()).await,
+            yields(async || locks.any([key]).acquire().await.is_err()).await,
+            yields(async || locks.any([key]).try_acquire().await.is_err()).await,
+            yields(async || locks.scope().acquire(key).await.is_err()).await,
+            yields(async || locks.scope().try_acquire(key).await.is_err()).await,
+            yields(async || job.begin().await.is_err()).await,
+            yields(async || locks.inspect(key).await.is_err()).await,
+        ];
+        assert!(results.iter().all(|has_yielded| *has_yielded), "{key:?}: {results:?}");
+    }
+}

@@ -3,6 +3,7 @@
 
 mod attempts;
 #[cfg(feature = "calendar")]
+mod cancelled;
 mod changes;
 #[cfg(feature = "calendar")]
 mod deployments;

@@ -1,10 +1,9 @@
-//! A client warns once if its runtime ends before a release or a withdrawal. On a runtime of one thread, all events of
-//! a test come from its own thread.
+//! A client without a thread of its own warns once if its runtime ends before a release or a withdrawal.
 
 use crate::events;
-use crate::support::{Hooked, SECOND, Step, poll_once, queued};
+use crate::support::{Hooked, SECOND, expect_empty, poll_once, queued};
 use dlock_core::memory::Memory;
-use dlock_core::{Error, ErrorKind, LockBackend, Locks, blocking};
+use dlock_core::{Error, LockBackend, Locks, blocking};
 use futures_util::FutureExt;
 use std::future::pending;
 use std::sync::Arc;
@@ -94,19 +93,20 @@ impl Unfinished {
         let memory = Memory::new();
         let other = blocking::Locks::new(memory.another_client()).unwrap();
         let _leader = other.lock("a").acquire().unwrap();
-        runtime().block_on(async {
-            let locks = Locks::new(backend(&memory)).unwrap();
-            let _last = self.begin(&locks).await;
-            if closes {
-                locks.close().await.unwrap();
-            }
-        });
-        warnings()
+        warnings_of(|| {
+            runtime().block_on(async {
+                let locks = Locks::new(backend(&memory)).unwrap();
+                let _last = self.begin(&locks).await;
+                if closes {
+                    locks.close().await.unwrap();
+                }
+            });
+        })
     }
 }
 
-fn warnings() -> Vec<String> {
-    events::warnings().into_iter().filter(|warning| warning.contains("runtime has ended")).collect()
+fn warnings_of(program: impl FnOnce()) -> Vec<String> {
+    events::of_all_threads(program).into_iter().filter(|warning| warning.contains("runtime has ended")).collect()
 }
 
 #[track_caller]
@@ -163,48 +163,34 @@ fn guard_that_outlives_its_runtime_warns_unless_its_lease_has_expired() {
         let memory = Memory::with_clock(clock.clone());
         let guard = runtime().block_on(async { Locks::new(remote(&memory)).unwrap().lock("b").acquire().await });
         clock.advance(age);
-        assert_eq!(warnings(), [""; 0]);
-        drop(guard.unwrap());
-        assert_eq!(warnings().len(), expected, "{age:?}");
+        assert_eq!(warnings_of(|| drop(guard.unwrap())).len(), expected, "{age:?}");
     }
 }
 
-/// The client's thread is still at work when `main` returns, and ends with the process.
 #[test]
-fn client_on_its_own_thread_warns_at_the_end_of_the_runtime_that_has_created_it() {
-    for program in [Unfinished::Campaign, Unfinished::WaiterInATask] {
+fn client_on_its_own_thread_outlives_the_runtime_that_has_created_it() {
+    for program in [Unfinished::Guards, Unfinished::DroppedTry, Unfinished::Campaign, Unfinished::WaiterInATask] {
         let memory = Memory::new();
         let other = blocking::Locks::new(memory.another_client()).unwrap();
-        let _leader = other.lock("a").acquire().unwrap();
-        let mut backend = Hooked::new(|step, request| match step {
-            Step::Wait => {
-                let cancel = request.cancel().clone();
-                let lost = Error::new(ErrorKind::Unavailable, "the connection was lost");
-                async move { cancel.fired().map(|()| Err(lost)).await }.boxed()
-            }
-            Step::Withdraw => pending().boxed(),
-            _ => async { Ok(()) }.boxed(),
+        let leader = other.lock("a").acquire().unwrap();
+        let warnings = warnings_of(|| {
+            runtime().block_on(async {
+                let locks = Locks::builder(Arc::new(remote(&memory))).own_thread(true).build().unwrap();
+                drop(program.begin(&locks).await);
+            });
+            drop(leader);
+            runtime().block_on(expect_empty(&memory));
         });
-        backend.memory = memory.another_client();
-        runtime().block_on(async {
-            let locks = Locks::builder(Arc::new(backend)).own_thread(true).build().unwrap();
-            drop(program.begin(&locks).await);
-        });
-        expect_one(&warnings(), "a", &format!("{program:?}"));
+        assert_eq!(warnings, [""; 0], "{program:?}");
     }
 }
 
 #[test]
-fn client_on_its_own_thread_may_outlive_the_runtime_that_has_created_it() {
-    let memory = Memory::new();
-    let (locks, guard) = runtime().block_on(async {
-        let locks = Locks::builder(Arc::new(remote(&memory))).own_thread(true).build().unwrap();
-        let guard = locks.lock("b").acquire().await.unwrap();
-        (locks, guard)
-    });
-    drop(guard);
-    let second = Builder::new_current_thread().build().unwrap();
-    second.block_on(locks.lock("b").run(async |_| ())).unwrap();
-    drop(second);
-    assert_eq!(events::warnings(), [""; 0]);
+fn lock_of_a_task_that_its_runtime_drops_stays_until_close() {
+    let memory = Memory::with_clock(dlock_core::Clock::manual());
+    let locks = blocking::Locks::new(memory.another_client()).unwrap();
+    drop(runtime().block_on(Unfinished::GuardInATask.begin(locks.as_async())));
+    assert!(locks.lock("b").try_acquire().unwrap().is_none());
+    locks.close().unwrap();
+    assert!(memory.is_empty());
 }

@@ -97,7 +97,8 @@ impl LockBackend for Hooked {
     }
 
     fn capabilities(&self) -> Capabilities {
-        self.memory.capabilities()
+        // This backend stands for a server, which keeps the locks of a process that has ended.
+        Capabilities { death_seen_within: None, ..self.memory.capabilities() }
     }
 
     fn clock(&self) -> Clock {

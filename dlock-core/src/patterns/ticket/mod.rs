@@ -144,8 +144,7 @@ impl LockGuard {
     /// `local:`. A client that is already waiting may need five seconds to learn the ticket's expiry time.
     ///
     /// # Cancel safety
-    /// Cancel-safe: if the future is dropped, the lock is released in the background, which needs a
-    /// [running runtime](crate::Locks#shutdown).
+    /// Cancel-safe: if the future is dropped, the lock is released in the [background](crate::Locks#shutdown).
     ///
     /// # Errors
     /// After each error, the lock is released. If the store is unreachable, the client keeps trying that in the
@@ -192,7 +191,7 @@ impl Locks {
     ///
     /// # Cancel safety
     /// If the future is dropped, the steps may have stopped, and the ticket may be consumed. The lock is then released
-    /// in the background, which needs a [running runtime](crate::Locks#shutdown).
+    /// in the [background](crate::Locks#shutdown).
     ///
     /// # Errors
     /// - [`LeaseLost`](ErrorKind::LeaseLost): the ticket was already adopted or has expired, or its lock was broken.
@@ -207,7 +206,7 @@ impl Locks {
     /// count on that time. The ticket's text stays the same.
     ///
     /// # Cancel safety
-    /// Cancel-safe: a call that has started is completed in the background, as long as the runtime runs.
+    /// Cancel-safe: a call that has started is completed in the [background](crate::Locks#shutdown).
     ///
     /// # Errors
     /// The same errors as [`adopt`](Self::adopt), but the ticket is never consumed.
@@ -226,7 +225,7 @@ impl Locks {
     /// Like [`renew_ticket`](Self::renew_ticket), but returns the time that the ticket has got.
     ///
     /// # Cancel safety
-    /// Cancel-safe: a call that has started is completed in the background, as long as the runtime runs.
+    /// Cancel-safe: a call that has started is completed in the [background](crate::Locks#shutdown).
     ///
     /// # Errors
     /// The same errors as [`renew_ticket`](Self::renew_ticket).

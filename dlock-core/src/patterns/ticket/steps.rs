@@ -72,8 +72,8 @@ impl Locks {
     /// Tells the steps of a ticket to stop, waits for their end for at most `limit`, and frees the lock.
     ///
     /// # Cancel safety
-    /// If the future is dropped, the steps may have stopped. The ticket stays valid, or is released in the background,
-    /// which needs a [running runtime](crate::Locks#shutdown).
+    /// If the future is dropped, the steps may have stopped. The ticket stays valid, or is released in the
+    /// [background](crate::Locks#shutdown).
     ///
     /// # Errors
     /// The same errors as [`adopt`](Self::adopt), and [`TimedOut`](ErrorKind::TimedOut).
