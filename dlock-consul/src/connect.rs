@@ -40,6 +40,7 @@ pub fn driver() -> Driver {
     Driver::from_table(&TABLE, |url| {
         Box::pin(async move { Ok(Arc::new(ConsulBackend::connect(&url).await?) as Arc<dyn LockBackend>) })
     })
+    .with_own_thread(true)
     .with_login()
     .with_changing_credentials(|_| std::env::var_os("CONSUL_HTTP_TOKEN_FILE").is_some_and(|file| !file.is_empty()))
     .with_aliases(&[("token", "password"), ("token_file", "password_file"), ("namespace", "ns")])

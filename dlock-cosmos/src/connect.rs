@@ -64,6 +64,7 @@ fn driver_for(own: Option<Fetch>) -> Driver {
         }
         .boxed()
     })
+    .with_own_thread(true)
     .with_init(move |url| {
         let own = for_init.clone();
         async move { CosmosStore::init_with(&url, unless_in(&url, own)).await }.boxed()

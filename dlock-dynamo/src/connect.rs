@@ -76,6 +76,7 @@ fn with_key_of(url: &StoreUrl, own: Option<Own>) -> Result<Option<Own>> {
 fn driver_for(own: Option<Own>) -> Driver {
     let for_init = own.clone();
     let has_provider = own.is_some();
+    let has_own_connections = !matches!(own, Some(Own::Client(_)));
     Driver::from_table(&TABLE, move |url| {
         let own = own.clone();
         async move {
@@ -84,6 +85,7 @@ fn driver_for(own: Option<Own>) -> Driver {
         }
         .boxed()
     })
+    .with_own_thread(has_own_connections)
     .with_init(move |url| {
         let own = for_init.clone();
         async move { DynamoStore::init_with(&url, with_key_of(&url, own)?).await }.boxed()

@@ -39,6 +39,7 @@ pub fn driver() -> Driver {
     Driver::from_table(&TABLE, |url| {
         Box::pin(async move { Ok(Arc::new(EtcdBackend::connect(&url).await?) as Arc<dyn LockBackend>) })
     })
+    .with_own_thread(true)
     .with_login()
     .with_tls("etcd", "etcds", PORT)
 }

@@ -47,6 +47,7 @@ pub fn driver() -> Driver {
     })
     // Without `endpoint`, the credentials come from the service account's file or from a kubeconfig.
     .with_changing_credentials(|url| url.param("endpoint").is_none())
+    .with_own_thread(true)
     .with_tls_aliases()
 }
 

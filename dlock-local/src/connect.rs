@@ -10,4 +10,5 @@ pub fn driver() -> Driver {
     Driver::from_table(&TABLE, |url| {
         Box::pin(async move { Ok(Arc::new(LocalBackend::connect(&url).await?) as Arc<dyn LockBackend>) })
     })
+    .with_own_thread(true)
 }

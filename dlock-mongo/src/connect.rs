@@ -45,6 +45,7 @@ fn driver_for(given: Option<Client>) -> Driver {
     let names = [PASSED_ON, FLAGS, OVERRIDDEN, UNVERIFIED].concat();
     let in_any_case: Vec<_> = names.into_iter().map(|name| (name, name)).collect();
     let for_init = given.clone();
+    let has_own_connections = given.is_none();
     Driver::from_table(&TABLE, move |url| {
         let given = given.clone().filter(|_| url.hosts().is_empty());
         Box::pin(async move {
@@ -60,6 +61,7 @@ fn driver_for(given: Option<Client>) -> Driver {
             store.close().await.and(done)
         })
     })
+    .with_own_thread(has_own_connections)
     .with_login()
     .with_changing_credentials(uses_cloud_identity)
     .with_aliases(&in_any_case)

@@ -34,6 +34,7 @@ pub fn driver() -> Driver {
         Box::pin(async move { Ok(Arc::new(NatsBackend::connect(&url).await?) as Arc<dyn LockBackend>) })
     })
     .with_init(|url| Box::pin(async move { NatsStore::init(&url).await }))
+    .with_own_thread(true)
     .with_login()
     .with_aliases(ALIASES)
     .with_registry_only(&["js_domain"])

@@ -81,6 +81,7 @@ fn driver_for(own: Option<ObjectCredentials>) -> Driver {
         }
         .boxed()
     })
+    .with_own_thread(true)
     .with_init(move |url| {
         let own = for_init.clone();
         async move { ObjectRecordStore::init_with(&url, fitting(&url, own)).await }.boxed()

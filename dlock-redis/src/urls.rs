@@ -140,6 +140,7 @@ pub(crate) fn driver(
     connect: impl Fn(StoreUrl) -> BoxFuture<'static, Result<Arc<dyn LockBackend>>> + Send + Sync + 'static,
 ) -> Driver {
     Driver::from_table(&TABLE, connect)
+        .with_own_thread(true)
         .with_login()
         .with_aliases(ALIASES)
         .with_ignored(IGNORED)

@@ -40,6 +40,7 @@ pub(crate) fn driver_for_any_caller<DB: SqlDatabase>(pool: Option<Pool<DB>>) -> 
     let has_own_connections = pool.is_none();
     Driver::from_table(&TABLE, move |url| connect(url, pool.clone()).boxed())
         .with_init(move |url| init(url, pool_for_init.clone()).boxed())
+        .with_own_thread(has_own_connections)
         .with_login()
         .with_changing_credentials(move |url| has_own_connections && has_login_file(url, &environment))
         .with_tls_aliases()

@@ -30,6 +30,7 @@ pub fn driver() -> Driver {
     Driver::from_table(&TABLE, |url| {
         Box::pin(async move { Ok(Arc::new(ZkBackend::connect(&url).await?) as Arc<dyn LockBackend>) })
     })
+    .with_own_thread(true)
     .with_login()
     .with_refused(REFUSED)
     .with_tls("zk", "zks", PORT)
