@@ -5,7 +5,7 @@ use crate::call::{Call, within};
 use crate::error::{Raises, without_panic};
 use crate::process::ProcessBound;
 use crate::slot::{Guard, Slot};
-use dlocks::__private::End;
+use dlocks::__private::{End, without_loan};
 use dlocks::backend::locked;
 use dlocks::{Held, Result, SpawnedJob};
 use futures_util::FutureExt;
@@ -63,6 +63,7 @@ pub(crate) struct Offering {
 impl Offering {
     /// Ends when Python has done the work.
     pub(crate) fn work(&self, held: Held) -> BoxFuture<'static, End> {
+        let held = without_loan(held);
         let patience = held.ttl();
         let (end, ended) = oneshot::channel();
         let mut offer = locked(&self.offer);

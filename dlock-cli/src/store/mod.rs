@@ -116,6 +116,10 @@ pub(crate) fn lacks_its_file(store: &StoreArgs) -> Result<bool, Failure> {
 pub(crate) fn config(url: StoreUrl, store: &StoreArgs) -> Config {
     let mut config = Config::new(url);
     config.prefix = store.prefix.clone();
+    if config.url.param("own_thread").is_none() {
+        // The command's work runs in other processes, and it closes its client. So a thread would only cost time.
+        config.own_thread = Some(false);
+    }
     config.is_prefix_checked = true;
     // A URL that is shared with a service may have `lazy=true`, but every command needs the store at once.
     config.lazy = Some(false);
