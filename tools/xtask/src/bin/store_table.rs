@@ -140,6 +140,7 @@ fn columns(capabilities: &Capabilities) -> [String; 3] {
     };
     let ttl = if capabilities.lifetime == Lifetime::Session { "its session's TTL" } else { "its TTL" };
     let free_after = match capabilities.death_seen_within {
+        Some(delay) if delay.is_zero() => "immediately".to_owned(),
         Some(delay) => format!("{delay:?}"),
         None if capabilities.expires_after_ttls == 1 => format!("{ttl} + {:?}", capabilities.lateness),
         None => format!("{} times {ttl} + {:?}", capabilities.expires_after_ttls, capabilities.lateness),
