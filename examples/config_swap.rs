@@ -20,7 +20,5 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let second = waiter.await??;
     assert!(second.token() > token, "tokens grow on every store");
     println!("{}: the fencing tokens are {token} and {}", locks.backend().name(), second.token());
-    second.release().await?;
-    locks.close().await?;
     Ok(())
 }

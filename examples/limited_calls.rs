@@ -18,5 +18,5 @@ async fn main() -> dlocks::Result<()> {
     let locks = dlocks::connect("memory:").await?;
     let permit = locks.lock("slow-service").permits(3);
     futures_util::future::try_join_all((0..10).map(|_| permit.run(|_| slow_service()))).await?;
-    locks.close().await
+    Ok(())
 }

@@ -20,5 +20,5 @@ async fn main() -> Result<(), AppError> {
     let locks = dlocks::connect("memory:").await?;
     let (one, two) = tokio::try_join!(migrate(&locks), migrate(&locks))?;
     assert!((one == JobOutcome::Ran(())) != (two == JobOutcome::Ran(())));
-    Ok(locks.close().await?)
+    Ok(())
 }

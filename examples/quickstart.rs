@@ -25,7 +25,7 @@ async fn main() -> Result<(), AppError> {
     guard.release().await?;
 
     println!("computed under the lock: {}", add(&locks, "40").await?);
-    Ok(locks.close().await?)
+    Ok(())
 }
 
 /// Acquires the lock, runs the closure, and releases the lock. If the lock is lost, the closure's future is dropped.

@@ -15,5 +15,5 @@ async fn main() -> dlocks::Result<()> {
     let second = next_id(&locks).await?;
     println!("the orders have the ids {first} and {second}");
     assert!(first < second);
-    locks.close().await
+    Ok(())
 }

@@ -39,5 +39,5 @@ async fn main() -> dlocks::Result<()> {
     let locks = dlocks::connect("memory:").await?;
     let prices = futures_util::future::try_join_all((0..100).map(|_| price(&locks))).await?;
     assert_eq!(prices, [42; 100]);
-    locks.close().await
+    Ok(())
 }

@@ -5,7 +5,6 @@
 //! ```
 //! let locks = dlocks::blocking::connect("memory:")?;
 //! locks.lock("invoices/42").run(|held| println!("adding a line, with the fencing token {}", held.token()))?;
-//! locks.close()?;
 //! # Ok::<(), dlocks::Error>(())
 //! ```
 

@@ -17,7 +17,7 @@ async fn main() -> Result<(), Error> {
     for _ in 0..2 {
         locks.lock("counter").run_fallible(|held| add_one(name, file, held)).await?;
     }
-    Ok(locks.close().await?)
+    Ok(())
 }
 
 /// Without the lock, the processes would read the same number, and overwrite each other's sums.

@@ -15,7 +15,7 @@ static TABLE: StoreTable = StoreTable::new("folder", &["folder"], PathKind::File
 
 /// The driver for `folder:` URLs.
 pub fn driver() -> Driver {
-    Driver::from_table(&TABLE, |url| Box::pin(async move { connect(&url) }))
+    Driver::from_table(&TABLE, |url| Box::pin(async move { connect(&url) })).with_own_thread(true)
 }
 
 fn connect(url: &StoreUrl) -> Result<Arc<dyn LockBackend>> {
