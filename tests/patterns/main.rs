@@ -12,6 +12,7 @@ mod shutdown;
 mod slow_replies;
 mod stale_password;
 mod standbys;
+mod threads;
 mod unclosed;
 mod worker;
 
