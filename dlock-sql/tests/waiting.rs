@@ -164,6 +164,7 @@ async fn busy_cold_keys_take_no_gate_and_leave_the_hot_key_its_order() {
 
 #[tokio::test]
 async fn a_refused_gate_is_reported_once_with_its_cause() {
+    warnings::take();
     let server = Server::postgres();
     let clients = clients(&limited_user(&server, 100).await, 1).await;
     server.sql("REVOKE ALL ON FUNCTION pg_try_advisory_lock(bigint), pg_try_advisory_xact_lock(bigint) FROM public");
