@@ -2,6 +2,7 @@
 
 use crate::history::{AcquisitionId, Nanos, Recorder, Timed, WorkerEvent, WorkerRecord, now};
 use dlock_core::backend::locked;
+use std::collections::HashMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Mutex};
@@ -22,9 +23,9 @@ const STARVED: Nanos = 5_000_000;
 pub(crate) struct SuspensionMonitor {
     id: AcquisitionId,
     recorder: Arc<Recorder>,
-    /// For each runtime thread and for dlock's timer thread, the file with its scheduler statistics, and how long the
-    /// thread had waited at the last check.
-    threads: Mutex<Vec<(File, Nanos)>>,
+    /// For each runtime thread and for dlock's two threads, the file with its scheduler statistics, and how long the
+    /// thread had waited at the last check. The key is the thread's id.
+    threads: Mutex<HashMap<u32, (File, Nanos)>>,
 }
 
 impl SuspensionMonitor {
@@ -59,12 +60,15 @@ impl SuspensionMonitor {
     /// record an event that may be late, because the process may be killed before the next check.
     pub(crate) fn record_waits_for_a_cpu(&self) {
         let mut threads = locked(&self.threads);
-        if threads.len() <= RUNTIME_THREADS {
-            // dlock starts its timer thread only when it first needs it.
-            let known = threads.len();
-            threads.extend(open_statistics().into_iter().skip(known));
+        // The thread of a client ends if it can't connect.
+        threads.retain(|_, (file, _)| total_wait(file).is_some());
+        if threads.len() < RUNTIME_THREADS + DLOCK_THREADS.len() {
+            // dlock starts its threads only when it first needs them.
+            for (id, statistics) in open_statistics() {
+                threads.entry(id).or_insert(statistics);
+            }
         }
-        for (file, before) in threads.iter_mut() {
+        for (file, before) in threads.values_mut() {
             let total = total_wait(file).unwrap_or(*before);
             let waited = total.saturating_sub(std::mem::replace(before, total));
             if waited > STARVED {
@@ -80,6 +84,8 @@ impl SuspensionMonitor {
     }
 }
 
+const DLOCK_THREADS: [&str; 2] = ["dlock-client", "dlock-timer"];
+
 /// How long a thread has waited for a CPU so far, as counted by the kernel.
 fn total_wait(statistics: &File) -> Option<Nanos> {
     let mut line = [0; 64];
@@ -87,14 +93,18 @@ fn total_wait(statistics: &File) -> Option<Nanos> {
     str::from_utf8(&line[..length]).ok()?.split(' ').nth(1)?.parse().ok()
 }
 
-fn open_statistics() -> Vec<(File, Nanos)> {
+fn open_statistics() -> Vec<(u32, (File, Nanos))> {
     let threads = std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
     let mut ids: Vec<u32> = threads.filter_map(|thread| thread.file_name().to_str()?.parse().ok()).collect();
     ids.sort_unstable();
     let name = |id: &u32| std::fs::read_to_string(format!("/proc/self/task/{id}/comm")).unwrap_or_default();
     // Tokio gives the same name to its worker threads and its blocking threads. The worker threads start first.
     let runtime = ids.iter().filter(|id| name(id).trim() == "tokio-rt-worker").take(RUNTIME_THREADS);
-    let timer = ids.iter().filter(|id| name(id).trim() == "dlock-timer");
-    let files = runtime.chain(timer).filter_map(|id| File::open(format!("/proc/self/task/{id}/schedstat")).ok());
-    files.filter_map(|file| total_wait(&file).map(|total| (file, total))).collect()
+    let of_dlock = ids.iter().filter(|id| DLOCK_THREADS.contains(&name(id).trim()));
+    let open = |id: &u32| {
+        let file = File::open(format!("/proc/self/task/{id}/schedstat")).ok()?;
+        let total = total_wait(&file)?;
+        Some((*id, (file, total)))
+    };
+    runtime.chain(of_dlock).filter_map(open).collect()
 }
