@@ -75,8 +75,9 @@ fn exits_leave_nothing(store: &str) {
         let child = start(&url, &key, program, number % 2 == 0);
         wait_until("the program has an entry", MINUTE, || entries(&locks, &key) > before);
         let warnings = finish(child, program);
+        let is_late = warnings.iter().any(|warning| warning.starts_with("the process exits before"));
+        assert!(!is_late, "[delay] exit {number}, {program}: the store took more than a second: {warnings:?}");
         assert_eq!(entries(&locks, &key), before, "exit {number}, {program}: {warnings:?}");
-        assert!(!warnings.iter().any(|warning| warning.contains("others may wait")), "{program}: {warnings:?}");
     }
 }
 
