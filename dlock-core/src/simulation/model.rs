@@ -6,6 +6,7 @@ use super::jobs::Success;
 use super::progress::{Interest, Wait};
 use super::tickets::{Issued, Step};
 use super::world::{Process, Url};
+use crate::api::guard::without_loan;
 use crate::{Clock, FencingToken, Held, HolderId, Lock, LostCause, Mode, Moment};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -184,7 +185,7 @@ impl Model {
         self.promises.extend(lock.0.at_least.map(|least| Promise {
             call: *number,
             process: process.id,
-            held: held.clone(),
+            held: without_loan(held.clone()),
             until: now + least,
             is_void: false,
             doubts: Vec::new(),
@@ -193,7 +194,7 @@ impl Model {
             call: *number,
             process: process.clone(),
             mode,
-            held: held.clone(),
+            held: without_loan(held.clone()),
             since: now,
             lease: now..held.valid_until(),
             margin: lock.0.margin,
