@@ -44,11 +44,11 @@ struct CleanupState {
     /// Fires at the next change. It exists only while a call waits for it, because most cleanups end unobserved.
     signal: Option<CancellationToken>,
     stage: Stage,
-    kind: Kind,
+    kind: CleanupKind,
 }
 
 #[derive(Clone, Copy)]
-pub(super) enum Kind {
+pub(super) enum CleanupKind {
     /// The release of a lease that still blocks others.
     Release,
     Other,
@@ -101,19 +101,19 @@ impl Cleanups {
     }
 
     pub(crate) fn begin(&self, key: &LockKey) -> Cleanup {
-        self.add(key, Stage::FirstAttempt, Kind::Other)
+        self.add(key, Stage::FirstAttempt, CleanupKind::Other)
     }
 
     pub(super) fn begin_release(&self, key: &LockKey) -> Cleanup {
-        self.add(key, Stage::FirstAttempt, Kind::Release)
+        self.add(key, Stage::FirstAttempt, CleanupKind::Release)
     }
 
     /// Counts the later tries of a holder, which show a shutdown that the store still fails.
-    pub(super) fn begin_later_tries(&self, key: &LockKey, kind: Kind) -> Cleanup {
+    pub(super) fn begin_later_tries(&self, key: &LockKey, kind: CleanupKind) -> Cleanup {
         self.add(key, Stage::LaterTries, kind)
     }
 
-    fn add(&self, key: &LockKey, stage: Stage, kind: Kind) -> Cleanup {
+    fn add(&self, key: &LockKey, stage: Stage, kind: CleanupKind) -> Cleanup {
         let mut list = locked(&self.0.list);
         list.last_number += 1;
         let id = (key.clone(), list.last_number);
@@ -137,10 +137,10 @@ impl Cleanups {
         let mut unfinished = Unfinished::default();
         for ((_, number), pending) in &locked(&self.0.list).pending {
             match (pending.stage, pending.kind) {
-                (Stage::LaterTries, Kind::Other) => {}
-                (Stage::LaterTries, Kind::Release) if *number <= began_after => {}
-                (_, Kind::Release) => unfinished.releases += 1,
-                (_, Kind::Other) => unfinished.others += 1,
+                (Stage::LaterTries, CleanupKind::Other) => {}
+                (Stage::LaterTries, CleanupKind::Release) if *number <= began_after => {}
+                (_, CleanupKind::Release) => unfinished.releases += 1,
+                (_, CleanupKind::Other) => unfinished.others += 1,
             }
         }
         unfinished
