@@ -52,8 +52,8 @@ const LIVENESS_INTERVAL: Duration = Duration::from_millis(100);
 ///   file.
 /// - No other thread may be using SQLite outside dlock at that moment, or the child may hang when it connects.
 /// - A child may close all its descriptors, as a daemon does. But if tokio has the feature `signal` or `process`, it
-///   keeps one of them for the whole process. Such a child then needs a runtime without I/O, and can't use `own_thread`
-///   or a blocking client.
+///   keeps one of them for the whole process. Such a child then needs a runtime without I/O and `own_thread=false`, and
+///   can't use a blocking client.
 ///
 /// # Reboots and pauses
 ///
