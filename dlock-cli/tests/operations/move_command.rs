@@ -157,20 +157,31 @@ fn every_store_keeps_the_switch_and_takes_over_with_larger_tokens() {
     }
 }
 
+/// Neither store can park a lock, so only their notes keep the switch.
+#[cfg(feature = "zk")]
+fn switch_to_zookeeper_returns(old: TestStore) {
+    let (old, new) = (old.patient(), TestStore::zk().patient());
+    let steps = Steps::of(&old.url, &new.url);
+    let offset: u64 = steps.new.rsplit_once("token_offset=").unwrap().1.parse().unwrap();
+    assert!(token(&steps.both) < offset);
+    let switch = dlock(&steps.switch()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    let (code, errors) = wait_for_exit(switch, SOON * 2);
+    assert_eq!(code, Some(0), "{errors}");
+    assert!(token(&steps.both) > offset);
+}
+
+#[cfg(feature = "zk")]
+#[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
+fn switch_between_two_zookeepers_returns() {
+    switch_to_zookeeper_returns(TestStore::zk());
+}
+
 #[cfg(all(feature = "consul", feature = "zk"))]
 #[test]
 #[ignore = "full: starts Consul and ZooKeeper"]
-fn command_holds_the_switch_if_neither_store_can_keep_it() {
-    let (old, new) = (TestStore::consul(), TestStore::zk());
-    let offset = Steps::of(&old.url, &new.url).new.rsplit_once("token_offset=").unwrap().1.to_owned();
-    let both =
-        format!("move:{}|{}", old.url, dlock_fixtures::with_parameters(&new.url, &format!("token_offset={offset}")));
-    let mut switch = dlock(&["move", "--switch", &both]).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-    let mut lines = BufReader::new(switch.stderr.take().unwrap()).lines();
-    assert!(lines.any(|line| line.unwrap().contains("only while this command runs")));
-    assert!(token(&both) > offset.parse().unwrap());
-    rustix::process::kill_process(rustix::process::Pid::from_child(&switch), rustix::process::Signal::TERM).unwrap();
-    assert!(switch.wait().unwrap().success());
+fn switch_from_consul_to_zookeeper_returns() {
+    switch_to_zookeeper_returns(TestStore::consul());
 }
 
 #[test]

@@ -12,9 +12,9 @@ pub(crate) fn at(time: &str) -> String {
 }
 
 /// Returns all that a silenced call has printed. Its command prints the time for which it runs.
-fn call(store: &TestStore, dlock: &str, period: &str, time: &str) -> String {
+fn call(store: &TestStore, period: &str, time: &str) -> String {
     let options = format!("--once-per '{period}' --wait 1h --skip-code 0");
-    expect(store, &format!("{} {dlock} run {options} k -c 'echo ran $DLOCK_SCHEDULED_AT'", at(time)), 0, "")
+    expect(store, &format!("{} dlock run {options} k -c 'echo ran $DLOCK_SCHEDULED_AT'", at(time)), 0, "")
 }
 
 #[test]
@@ -29,7 +29,7 @@ fn each_start_counts_for_its_scheduled_time() {
         for (time, scheduled) in starts {
             let expected =
                 if scheduled.is_empty() { String::new() } else { format!("ran 2027-03-{scheduled}:00:00Z\n") };
-            assert_eq!(call(&store, "dlock", period, &format!("2027-03-{time}")), expected, "{period} at {time}");
+            assert_eq!(call(&store, period, &format!("2027-03-{time}")), expected, "{period} at {time}");
         }
     }
 }
@@ -52,7 +52,7 @@ fn early_start_does_not_run_its_command_before_the_period() {
 fn month_is_that_of_the_calendar() {
     let store = TestStore::local();
     for month in 1..=4 {
-        let printed = call(&store, "dlock", "1month", &format!("2027-0{month}-03 03:00:00"));
+        let printed = call(&store, "1month", &format!("2027-0{month}-03 03:00:00"));
         assert_eq!(printed, format!("ran 2027-0{month}-01T00:00:00Z\n"));
     }
 }
@@ -61,7 +61,7 @@ fn month_is_that_of_the_calendar() {
 #[cfg_attr(not(feature = "__all-tests"), ignore = "needs libfaketime; use `cargo xtask test`")]
 fn job_for_weekdays_is_overdue_only_after_a_weekday() {
     let store = TestStore::local();
-    call(&store, "dlock", "0 9 * * 1-5", "2027-03-05 09:00:00");
+    call(&store, "0 9 * * 1-5", "2027-03-05 09:00:00");
     for (day, is_overdue) in [(7, false), (9, true)] {
         let shown = expect(&store, &format!("{} dlock jobs", at(&format!("2027-03-0{day} 12:00:00"))), 0, "succeeded");
         assert_eq!(shown.contains("OVERDUE"), is_overdue, "{shown}");
@@ -79,8 +79,8 @@ fn skip_that_looks_wrong_is_reported_even_if_skips_are_silenced() {
         (("day", "2027-03-07 03:00:00"), ("week", "2027-03-07 04:00:00"), "another length of period"),
     ] {
         let store = TestStore::local();
-        call(&store, "dlock", first.0, first.1);
-        let printed = call(&store, "dlock", second.0, second.1);
+        call(&store, first.0, first.1);
+        let printed = call(&store, second.0, second.1);
         assert!(printed.contains(warning) && printed.lines().count() == 1, "{printed}");
     }
 }
@@ -139,19 +139,17 @@ fn history_says_if_background_work_was_ended() {
     assert!(run["state"] == "succeeded" && run["detail"].as_str().unwrap().contains("--linger"), "{run}");
 }
 
-/// `DLOCK_EARLIER` may name the command of an earlier release, for the machines that still have `day`.
 #[test]
 #[cfg_attr(not(feature = "__all-tests"), ignore = "needs libfaketime; use `cargo xtask test`")]
 fn fleet_changes_from_day_to_a_schedule_one_machine_at_a_time() {
     let store = TestStore::local();
-    let earlier = std::env::var("DLOCK_EARLIER").unwrap_or_else(|_| "dlock".to_owned());
     for night in 0..12 {
         let changed = night / 3;
         // Each machine is the first in one of three nights.
         for second in 0..3 {
             let is_changed = (night + second) % 3 < changed;
-            let (dlock, period) = if is_changed { ("dlock", "0 22 * * *") } else { (earlier.as_str(), "day") };
-            let printed = call(&store, dlock, period, &format!("2027-03-{} 22:00:0{second}", 10 + night));
+            let period = if is_changed { "0 22 * * *" } else { "day" };
+            let printed = call(&store, period, &format!("2027-03-{} 22:00:0{second}", 10 + night));
             let is_right = if second == 0 {
                 printed.starts_with("ran") && printed.lines().count() == 1
             } else {
