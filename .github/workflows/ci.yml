@@ -34,26 +34,12 @@ jobs:
             arguments: xtask test --full
             # These tests need unshare, mount, nft and CAP_SYS_PTRACE, which Docker denies by default.
             options: --privileged
-          - name: release 7c605ca7
-            arguments: xtask compat 7c605ca7
-          - name: release b98f3f50
-            arguments: xtask compat b98f3f50
-          - name: release a3f40433
-            arguments: xtask compat a3f40433
-          - name: release 5c2d6800
-            arguments: xtask compat 5c2d6800
-          - name: release 9a961fdc
-            arguments: xtask compat 9a961fdc
-          - name: release fe7b3852
-            arguments: xtask compat fe7b3852
-          - name: release 8da21bd8
-            arguments: xtask compat 8da21bd8
-          - name: release 8a0b2076
-            arguments: xtask compat 8a0b2076
-          - name: release f01e9ad0
-            arguments: xtask compat f01e9ad0
-          - name: release 69101db6
-            arguments: xtask compat 69101db6
+          - name: beside the last release
+            arguments: xtask compat
+          - name: API of the last release
+            arguments: xtask api
+          - name: manual of the last release
+            arguments: xtask old-manual
           - name: minimum Rust versions
             arguments: xtask minimum-rust
           - name: oldest dependencies
@@ -66,7 +52,7 @@ jobs:
     steps:
       - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
         with:
-          # `compat` builds an earlier commit.
+          # Some tasks need the commit of the last release.
           fetch-depth: 0
           persist-credentials: false
       - uses: actions/cache@0057852bfaa89a56745cba8c7296529d2fc39830 # v4.3.0

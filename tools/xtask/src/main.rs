@@ -1,5 +1,6 @@
 //! `cargo xtask`: runs the project's own development tasks.
 
+mod api;
 #[cfg(feature = "bench")]
 mod bench;
 mod checks;
@@ -11,19 +12,22 @@ mod dist;
 mod faults;
 mod fuzz;
 mod install;
+mod last_release;
 mod lower_bounds;
 mod minimum_rust;
 mod notices;
+mod old_manual;
 mod package;
 mod pages;
 mod readme;
+mod rustfmt;
 mod servers;
 mod services;
 mod shell;
 mod soak;
 mod test;
+mod tools;
 mod verify;
-mod width;
 
 use clap::{Parser, Subcommand};
 use std::process::ExitCode;
@@ -58,11 +62,15 @@ enum Task {
     Faults(faults::Faults),
     /// Run and replace clients for minutes, and fail if they leave entries behind or a figure keeps growing
     Soak(soak::Soak),
-    /// Run the command of an earlier commit beside that of the checkout, on real servers
+    /// Compare the Rust and Python APIs with the last release, and fail for changes that the changelog does not name
+    Api(api::Api),
+    /// Run the last release's manual, and compile its examples, with the checkout's crates
+    OldManual,
+    /// Run the command of the last release beside that of the checkout, on real servers
     Compat(compat::Compat),
     /// Feed random data to all code that parses external input
     Fuzz(fuzz::Fuzz),
-    /// Run all checks that need no server: format, width, lints, docs, dependencies, the public API
+    /// Run all checks that need no server: format, width, lints, docs, dependencies
     Verify {
         /// Also check each feature alone, macOS, Windows, the packages and the scratch services
         #[arg(long)]
@@ -118,6 +126,8 @@ fn main() -> ExitCode {
         ),
         Task::Faults(options) => faults::faults(&options),
         Task::Soak(options) => soak::soak(&options),
+        Task::Api(options) => api::api(&options),
+        Task::OldManual => old_manual::check(),
         Task::Compat(options) => compat::compat(&options),
         Task::Fuzz(options) => fuzz::fuzz(&options),
         Task::Verify { full } => verify::verify(full),

@@ -41,8 +41,17 @@ pub(crate) fn target_folder() -> TaskResult<PathBuf> {
     Ok(metadata(&["--no-deps"])?["target_directory"].as_str().map_or_else(|| root().join("target"), PathBuf::from))
 }
 
+/// Returns the folder in which cargo keeps the compiled dependencies. By default, that is the [`target_folder`].
+pub(crate) fn build_folder() -> TaskResult<PathBuf> {
+    metadata(&["--no-deps"])?["build_directory"].as_str().map_or_else(target_folder, |folder| Ok(folder.into()))
+}
+
 pub(crate) fn published() -> TaskResult<Vec<Package>> {
-    let metadata = metadata(&["--no-deps"])?;
+    Ok(published_in(&metadata(&["--no-deps"])?))
+}
+
+/// Returns the published packages in the output of `cargo metadata --no-deps`.
+pub(crate) fn published_in(metadata: &Value) -> Vec<Package> {
     let packages = metadata["packages"].as_array().into_iter().flatten();
     // For a package with `publish = false`, `cargo metadata` prints an empty list.
     let published = packages.filter(|package| package["publish"].is_null());
@@ -54,7 +63,7 @@ pub(crate) fn published() -> TaskResult<Vec<Package>> {
         rust_version: text(package, "rust_version"),
         manifest: package.clone(),
     });
-    Ok(packages.collect())
+    packages.collect()
 }
 
 /// Returns the published packages, each after those that it needs.

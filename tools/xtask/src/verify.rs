@@ -7,7 +7,7 @@ use crate::package::{package, published, target_folder};
 use crate::readme::readme;
 use crate::services::{Services, services};
 use crate::shell::{TaskResult, at, cargo, output, root, run};
-use crate::{pages, width};
+use crate::{pages, rustfmt};
 use dlock_fixtures::Store;
 use std::collections::{BTreeMap, HashSet};
 use std::process::Command;
@@ -25,11 +25,11 @@ const WINDOWS: &str = "x86_64-pc-windows-gnu";
 const NO_PROVIDER: &str =
     "sql-no-provider,redis-tls-no-provider,etcd-no-provider,zk-tls-no-provider,dynamo-no-provider";
 
-/// These checks compile nothing. Those that need no other tool come first.
+/// These checks compile nothing.
 const OF_TEXT: &[Check] = &[
-    ("width", width::check),
-    ("links and lengths of the pages", pages::check),
-    ("format", || run(&mut cargo(&["fmt", "--all", "--check"]))),
+    ("format", rustfmt::check_format),
+    ("width of the code", rustfmt::check_width),
+    ("links, width and lengths of the pages", pages::check),
     ("spelling", check_spelling),
 ];
 

@@ -2,7 +2,7 @@
 //! prints a line for each run. With the work `loop`, it takes a lock again and again until it is killed, and prints
 //! each token.
 //!
-//! `cargo xtask compat` compiles this file for an earlier release too, so it must use only what release 5 has.
+//! `cargo xtask compat` compiles this file for the last release too, so it must use only what that release has.
 
 use dlocks::{Held, Period};
 use std::time::{Duration, UNIX_EPOCH};

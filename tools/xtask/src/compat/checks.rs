@@ -9,42 +9,42 @@ use std::time::{Duration, Instant};
 type Check = fn(&Client, &Client, &str) -> TaskResult;
 
 pub(super) const CHECKS: &[(&str, Needs, Check)] = &[
-    ("exclusion", Needs::Locks, exclusion),
+    ("exclusion", Needs::Nothing, exclusion),
     // This check comes early, so that the later ones also run beside notes.
-    ("locks beside notes", Needs::Locks, notes::locks_work_beside_notes),
-    ("tokens", Needs::Locks, tokens),
-    ("wake-up", Needs::Locks, wake_up),
-    ("order", Needs::Locks, order),
-    ("shared locks", Needs::Locks, |one, other, key| two_holders(one, other, key, &["--shared"], &[])),
-    ("permits", Needs::Locks, |one, other, key| two_holders(one, other, key, &["--permits=2"], &["--permits=2"])),
-    ("number of permits changes", Needs::Locks, permits::number_changes),
-    ("numbers of permits mix", Needs::Orders, permits::numbers_mix),
-    ("ls and show", Needs::Locks, ls_and_show),
-    ("break", Needs::Locks, break_lock),
-    ("killed holder", Needs::Locks, killed_holder),
+    ("locks beside notes", Needs::Nothing, notes::locks_work_beside_notes),
+    ("tokens", Needs::Nothing, tokens),
+    ("wake-up", Needs::Nothing, wake_up),
+    ("order", Needs::Nothing, order),
+    ("shared locks", Needs::Nothing, |one, other, key| two_holders(one, other, key, &["--shared"], &[])),
+    ("permits", Needs::Nothing, |one, other, key| two_holders(one, other, key, &["--permits=2"], &["--permits=2"])),
+    ("number of permits changes", Needs::Nothing, permits::number_changes),
+    ("numbers of permits mix", Needs::Nothing, permits::numbers_mix),
+    ("ls and show", Needs::Nothing, ls_and_show),
+    ("break", Needs::Nothing, break_lock),
+    ("killed holder", Needs::Nothing, killed_holder),
     ("ticket is adopted once", Needs::Parking, parked::ticket_is_adopted_once),
     ("ticket ends at its new time", Needs::Parking, parked::ticket_ends_at_its_new_time),
     ("finished job is skipped", Needs::Parking, parked::finished_job_is_skipped),
     ("finished job ends", Needs::Parking, parked::finished_job_ends),
-    ("step keeps the ticket", Needs::Steps, steps::step_keeps_the_ticket),
-    ("release waits for the step", Needs::Steps, steps::release_waits_for_the_step),
-    ("job once for an id", Needs::Jobs, jobs::once_for_an_id),
-    ("job once per period", Needs::Jobs, jobs::once_per_period),
-    ("waiter skips a job that succeeds", Needs::Jobs, jobs::waiter_skips_a_job_that_succeeds),
-    ("failed and killed runs are repeated", Needs::Jobs, jobs::failed_and_killed_runs_are_repeated),
-    ("spawned jobs run each period once", Needs::SpawnedJobs, spawned::each_period_runs_once),
-    ("spawned job takes over a killed run", Needs::SpawnedJobs, spawned::killed_run_is_taken_over),
-    ("two loops on one key get turns", Needs::SpawnedJobs, spawned::loops_get_turns),
-    ("pause and retry", Needs::Orders, jobs::pause_and_retry),
-    ("crontab keeps its key and its pause", Needs::Orders, crontab::line_keeps_its_key_and_its_pause),
-    ("overlapping line starts each time once", Needs::LineOptions, crontab::overlapping_line_starts_each_time_once),
-    ("failed time with overlap is not repeated", Needs::LineOptions, overlap::failed_time_is_not_repeated),
-    ("timeout and late limit a line", Needs::LineOptions, crontab::timeout_and_late_limit_a_line),
-    ("removed line is retired after the rollout", Needs::LineOptions, crontab::removed_line_is_retired),
-    ("move out of the store", Needs::Moves, moves::out_of_the_store),
-    ("move into the store", Needs::Moves, moves::into_the_store),
-    ("notes move out of the store", Needs::Jobs, moves::notes_out_of_the_store),
-    ("notes move into the store", Needs::Jobs, moves::notes_into_the_store),
+    ("step keeps the ticket", Needs::Parking, steps::step_keeps_the_ticket),
+    ("release waits for the step", Needs::Parking, steps::release_waits_for_the_step),
+    ("job once for an id", Needs::Nothing, jobs::once_for_an_id),
+    ("job once per period", Needs::Nothing, jobs::once_per_period),
+    ("waiter skips a job that succeeds", Needs::Nothing, jobs::waiter_skips_a_job_that_succeeds),
+    ("failed and killed runs are repeated", Needs::Nothing, jobs::failed_and_killed_runs_are_repeated),
+    ("spawned jobs run each period once", Needs::Nothing, spawned::each_period_runs_once),
+    ("spawned job takes over a killed run", Needs::Nothing, spawned::killed_run_is_taken_over),
+    ("two loops on one key get turns", Needs::Nothing, spawned::loops_get_turns),
+    ("pause and retry", Needs::Nothing, jobs::pause_and_retry),
+    ("crontab keeps its key and its pause", Needs::Nothing, crontab::line_keeps_its_key_and_its_pause),
+    ("overlapping line starts each time once", Needs::Nothing, crontab::overlapping_line_starts_each_time_once),
+    ("failed time with overlap is not repeated", Needs::Nothing, overlap::failed_time_is_not_repeated),
+    ("timeout and late limit a line", Needs::Nothing, crontab::timeout_and_late_limit_a_line),
+    ("removed line is retired after the rollout", Needs::Nothing, crontab::removed_line_is_retired),
+    ("move out of the store", Needs::Nothing, moves::out_of_the_store),
+    ("move into the store", Needs::Nothing, moves::into_the_store),
+    ("notes move out of the store", Needs::Nothing, moves::notes_out_of_the_store),
+    ("notes move into the store", Needs::Nothing, moves::notes_into_the_store),
 ];
 
 /// The exit codes of `dlock`.
@@ -52,46 +52,17 @@ pub(super) const HELD: i32 = 75;
 pub(super) const LOST: i32 = 76;
 const UNSUPPORTED: i32 = 78;
 
-/// What a check needs from the earlier release and from the store.
-#[derive(Clone, Copy)]
+/// What a check needs from the store.
+#[derive(Clone, Copy, PartialEq)]
 pub(super) enum Needs {
-    Locks,
-    /// Tickets and finished jobs, which came with the same release.
+    Nothing,
+    /// Tickets and finished jobs.
     Parking,
-    Moves,
-    /// Jobs and notes, which came with the same release.
-    Jobs,
-    /// Steps under a ticket, which came with jobs.
-    Steps,
-    SpawnedJobs,
-    /// Pauses, retries, crontabs and mixed permits, which came with the same release.
-    Orders,
-    /// The options `overlap`, `late` and `timeout` of a crontab, and retired lines, which came with the same release.
-    LineOptions,
 }
 
-impl Needs {
-    /// Returns why the check does not apply. Only the earlier release is asked, so a check fails if the checkout has
-    /// lost a feature.
-    pub(super) fn lack(self, old: &Client) -> TaskResult<Option<&'static str>> {
-        let code = |arguments: &[&str]| old.output(arguments).map(|output| output.status.code());
-        Ok(match self {
-            Self::Moves if code(&["move", "--help"])? != Some(0) => Some("the earlier release has no moves"),
-            Self::Jobs if code(&["jobs", "--help"])? != Some(0) => Some("the earlier release has no jobs"),
-            Self::SpawnedJobs if !old.replica().exists() => {
-                Some("the earlier release's command has no replica beside it")
-            }
-            Self::Orders if code(&["cron", "--help"])? != Some(0) => Some("the earlier release lacks this feature"),
-            Self::LineOptions if !crontab::has_line_options(old)? => Some("the earlier release lacks this feature"),
-            Self::Steps if Self::Jobs.lack(old)?.is_some() => Some("the earlier release has no steps"),
-            Self::Steps => Self::Parking.lack(old)?,
-            Self::Parking if code(&["acquire", "--help"])? != Some(0) => Some("the earlier release parks no locks"),
-            Self::Parking if code(&["acquire", "--try", "--for=1s", "probe"])? == Some(UNSUPPORTED) => {
-                Some("the store parks no locks")
-            }
-            _ => None,
-        })
-    }
+/// Ask the last release, so that the checks fail if the checkout has lost this ability.
+pub(super) fn can_park(client: &Client) -> TaskResult<bool> {
+    Ok(client.output(&["acquire", "--try", "--for=1s", "probe"])?.status.code() != Some(UNSUPPORTED))
 }
 
 pub(super) fn ensure(holds: bool, otherwise: impl FnOnce() -> String) -> TaskResult {

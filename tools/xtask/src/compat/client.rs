@@ -105,8 +105,13 @@ impl Client {
 
     /// Starts a replica of `dlock cron`.
     pub(super) fn cron(&self, crontab: &Path) -> TaskResult<Run> {
+        self.spawn(&["cron", &crontab.to_string_lossy()])
+    }
+
+    /// Starts the command, and keeps what it prints.
+    pub(super) fn spawn(&self, arguments: &[&str]) -> TaskResult<Run> {
         let (file, token_file) = self.new_file()?.into_parts();
-        let child = self.command(&["cron"]).arg(crontab).stdout(file).stderr(Stdio::null()).spawn();
+        let child = self.command(arguments).stdout(file).stderr(Stdio::null()).spawn();
         Ok(Run { child: child.map_err(at(&self.program))?, token_file })
     }
 

@@ -28,11 +28,6 @@ fn under(prefix: &str, clients: [&Client; 2]) -> [Client; 2] {
     clients.map(|client| client.at(&with_parameters(&client.url, &format!("prefix={prefix}"))))
 }
 
-pub(super) fn has_line_options(client: &Client) -> TaskResult<bool> {
-    let crontab = write(client, &format!("# dlock: overlap\n{LINE}"))?;
-    Ok(client.output(&["cron", "--check", &crontab.to_string_lossy()])?.status.success())
-}
-
 fn key_of_line(client: &Client, crontab: &Path) -> TaskResult<String> {
     let output = client.expect(0, &["cron", "--check", &crontab.to_string_lossy()])?;
     let text = String::from_utf8_lossy(&output.stdout);
@@ -81,13 +76,8 @@ pub(super) fn overlapping_line_starts_each_time_once(one: &Client, other: &Clien
     wait_for_runs(&[&second], second.lines().len() + 2)?;
     second.terminate()?;
     ensure_each_once([first.lines(), second.lines()].concat())?;
-    // Release 7 shows a run's result only as the detail of its start.
-    let times = |client: &Client| -> TaskResult<Vec<_>> {
-        let job = client.json("jobs", "cron/line")?;
-        Ok(job["runs"].as_array().into_iter().flatten().map(|run| run["period"].clone()).collect())
-    };
-    let shown = [times(&one)?, times(&other)?];
-    ensure(!shown[0].is_empty() && shown[0] == shown[1], || format!("the releases show different runs: {shown:?}"))
+    let runs = super::jobs::runs([&one, &other], "cron/line")?;
+    ensure(!runs.is_empty(), || "the line has no recorded run".to_owned())
 }
 
 /// One release ends a run at its timeout. The other one starts between two times, and does not make up for the first.

@@ -6,7 +6,7 @@ use crate::shell::TaskResult;
 use serde_json::Value;
 
 const FAILURE: i32 = 3;
-/// The fields of a run that `dlock jobs --json` has printed since its first release.
+/// The fields of a run that both releases print in `dlock jobs --json`.
 const FIELDS: [&str; 8] = ["label", "token", "id", "period", "started", "duration_ms", "detail", "state"];
 
 /// Calls a job whose command succeeds. Returns whether the command has run.

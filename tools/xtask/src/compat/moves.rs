@@ -1,4 +1,4 @@
-//! The checks of a move between the tested store and a new local file.
+//! The checks of a move between the tested store and a new local file, or a second server.
 
 use super::checks::{ensure, ensure_growth};
 use super::client::Client;
@@ -25,6 +25,12 @@ pub(super) fn notes_out_of_the_store(one: &Client, other: &Client, key: &str) ->
 
 pub(super) fn notes_into_the_store(one: &Client, other: &Client, key: &str) -> TaskResult {
     notes_through_the_switch(one, other, key, [&one.local_url(key), &one.url], 0)
+}
+
+/// The checkout makes the switch, and the last release must see it. Where the stores can't park a lock, only a note has
+/// the switch.
+pub(super) fn to_a_second_server(new: &Client, old: &Client, url: &str) -> TaskResult {
+    all_steps(new, old, "second-server", [&with_parameters(&new.url, "token_offset=5"), url])
 }
 
 /// Returns the URLs of the three steps of a move, and its offset.
@@ -78,7 +84,8 @@ fn all_steps(one: &Client, other: &Client, key: &str, stores: [&str; 2]) -> Task
     tokens.extend(holder.token());
     ensure(tokens.iter().all(|token| *token < offset), || format!("new tokens came before the switch: {tokens:?}"))?;
 
-    one.expect(0, &["move", "--switch", &old, &new])?;
+    let switch = one.spawn(&["move", "--switch", &old, &new])?;
+    switch.ends_with(0).map_err(|why| format!("the switch has failed: {why}"))?;
     ensure(plan(other, &old, &new)?["switched"] == true, || format!("{} does not see the switch", other.name))?;
     one.at(&both).expect_held(key)?;
     holder.release()?;

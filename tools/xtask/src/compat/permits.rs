@@ -1,39 +1,38 @@
-//! The number of permits changes beside clients of the earlier release.
+//! The number of permits changes beside clients of the other release.
 
 use super::checks::{HELD, ensure};
 use super::client::Client;
 use crate::shell::TaskResult;
 
-/// The earlier release frees a permit while clients with a larger number wait. It must wake one of them, and keep the
+/// One release frees a permit while clients with a larger number wait. It must wake one of them, and keep the
 /// smaller number of the holder that stays.
 pub(super) fn number_changes(one: &Client, other: &Client, key: &str) -> TaskResult {
-    let (old, new) = if one.name == "old" { (one, other) } else { (other, one) };
-    let leaves = old.hold(key, &["--permits=2"])?;
+    let leaves = one.hold(key, &["--permits=2"])?;
     let stays = one.hold(key, &["--permits=2"])?;
     let mut waiters = Vec::new();
     for count in 1..=3 {
-        waiters.push(new.start(key, &["--permits=4"])?);
-        new.sees_waiters(key, count)?;
+        waiters.push(other.start(key, &["--permits=4"])?);
+        other.sees_waiters(key, count)?;
     }
     leaves.release()?;
     waiters[0].granted()?;
-    let holders = new.json("show", key)?["holders"].as_array().map(Vec::len);
+    let holders = other.json("show", key)?["holders"].as_array().map(Vec::len);
     ensure(holders == Some(2), || format!("a holder allows 2 permits, but {holders:?} are in use"))?;
-    let ran = old.output(&["run", "--try", "--permits=4", key, "--", "true"])?.status.success();
-    ensure(!ran, || "the earlier release took a third of 2 permits".to_owned())?;
+    let ran = one.output(&["run", "--try", "--permits=4", key, "--", "true"])?.status.success();
+    ensure(!ran, || format!("{} took a third of 2 permits", one.name))?;
     stays.release()?;
     waiters.iter_mut().try_for_each(|waiter| waiter.granted().map(drop))?;
 
-    // The number is lowered, and the earlier release frees a permit once more.
-    let leaves = old.hold(key, &["--permits=4"])?;
-    let mut lower = new.start(key, &["--permits=2"])?;
-    new.sees_waiters(key, 1)?;
+    // The number is lowered, and the first release frees a permit once more.
+    let leaves = one.hold(key, &["--permits=4"])?;
+    let mut lower = other.start(key, &["--permits=2"])?;
+    other.sees_waiters(key, 1)?;
     waiters.drain(..2).try_for_each(super::client::Run::release)?;
-    new.sees_waiters(key, 1)?;
+    other.sees_waiters(key, 1)?;
     leaves.release()?;
     lower.granted()?;
-    let ran = old.output(&["run", "--try", "--permits=4", key, "--", "true"])?.status.success();
-    ensure(!ran, || "the earlier release took a third of 2 permits".to_owned())?;
+    let ran = one.output(&["run", "--try", "--permits=4", key, "--", "true"])?.status.success();
+    ensure(!ran, || format!("{} took a third of 2 permits", one.name))?;
     waiters.into_iter().chain([lower]).try_for_each(super::client::Run::release)
 }
 

@@ -1,4 +1,5 @@
-//! Follows the links of a page, in whatever format it is written.
+//! Follows the links that we have written in rustdoc's pages. lychee would also follow those in the texts that rustdoc
+//! copies from other projects.
 
 use super::{files, read};
 use crate::shell::TaskResult;
@@ -13,11 +14,11 @@ pub(super) struct Page {
     pub(super) anchors: HashSet<String>,
 }
 
-/// Returns a message for each dead link in the files with this extension. Links to other hosts are not followed.
-pub(super) fn dead(top: &Path, extension: &str, parse: fn(&str) -> Page) -> TaskResult<Vec<String>> {
+/// Returns a message for each dead link in the HTML files. Links to other hosts are not followed.
+pub(super) fn dead(top: &Path, parse: fn(&str) -> Page) -> TaskResult<Vec<String>> {
     let mut targets: HashMap<PathBuf, Page> = HashMap::new();
     let mut problems = Vec::new();
-    for file in files(top, extension)?.into_iter().map(|file| top.join(file)) {
+    for file in files(top, "html")?.into_iter().map(|file| top.join(file)) {
         for link in parse(&read(&file)?).links.iter().filter(|link| !is_external(link)) {
             let (path, anchor) = link.split_once('#').unwrap_or((link, ""));
             let path = if path.is_empty() { file.clone() } else { file.with_file_name("").join(path) };
@@ -25,7 +26,7 @@ pub(super) fn dead(top: &Path, extension: &str, parse: fn(&str) -> Page) -> Task
                 problems.push(format!("{}: the link {link} leads to no file", file.display()));
                 continue;
             };
-            if anchor.is_empty() || path.extension().is_none_or(|one| one != extension) {
+            if anchor.is_empty() || path.extension().is_none_or(|one| one != "html") {
                 continue;
             }
             let target = match targets.entry(path) {
@@ -36,7 +37,7 @@ pub(super) fn dead(top: &Path, extension: &str, parse: fn(&str) -> Page) -> Task
                 }
             };
             // rustdoc links to another crate's item through a page that only redirects, and so has no anchors.
-            let redirects = extension == "html" && target.anchors.is_empty();
+            let redirects = target.anchors.is_empty();
             if !redirects && !target.anchors.contains(anchor) {
                 problems.push(format!("{}: the link {link} leads to no heading", file.display()));
             }

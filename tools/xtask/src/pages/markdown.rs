@@ -1,19 +1,15 @@
-//! The links and anchors of Markdown pages, as GitHub shows them.
+//! Our own rules for the links of Markdown pages. lychee finds the dead links.
 
-use super::links::{self, Page, attributes, is_external};
+use super::links::{attributes, is_external};
 use super::words::is_for_users;
 use super::{files, read};
 use crate::shell::{TaskResult, at};
-use pulldown_cmark::{BrokenLink, Event, LinkType, Options, Parser, Tag, TagEnd};
+use pulldown_cmark::{Event, LinkType, Options, Parser, Tag};
 use std::path::Path;
-
-pub(super) fn dead_links(top: &Path) -> TaskResult<Vec<String>> {
-    links::dead(top, "md", parse)
-}
 
 /// A package's README is shown without the files around it, by the registry and by rustdoc.
 pub(super) fn links_to_files(readme: &Path) -> TaskResult<Vec<String>> {
-    let to_files = parse(&read(readme)?).links.into_iter().filter(|link| !link.starts_with('#') && !is_external(link));
+    let to_files = links(&read(readme)?).into_iter().filter(|link| !link.starts_with('#') && !is_external(link));
     let problem = |link| format!("{}: the link {link} is dead in the package; name the page instead", readme.display());
     Ok(to_files.map(problem).collect())
 }
@@ -30,7 +26,7 @@ pub(super) fn links_to_internals(top: &Path) -> TaskResult<Vec<String>> {
         let text = read(&file)?;
         let is_exempt = |line: &str| page == Path::new("README.md") && line.starts_with(FOR_CONTRIBUTORS);
         let checked: Vec<_> = text.lines().filter(|line| !is_exempt(line)).collect();
-        for link in parse(&checked.join("\n")).links {
+        for link in links(&checked.join("\n")) {
             let target = file.with_file_name("").join(link.split('#').next().unwrap_or_default());
             if target.canonicalize().is_ok_and(|target| target.starts_with(&internals)) {
                 let advice = "move what users need into the reference";
@@ -41,84 +37,25 @@ pub(super) fn links_to_internals(top: &Path) -> TaskResult<Vec<String>> {
     Ok(problems)
 }
 
-fn parse(text: &str) -> Page {
-    // `[text][label]` without a definition becomes a link that leads nowhere. A plain `[text]` is usually not meant as
-    // a link.
-    let undefined = |link: BrokenLink<'_>| {
-        (link.link_type != LinkType::Shortcut).then(|| (format!("[{}]", link.reference).into(), "".into()))
-    };
-    let mut page = Page::default();
-    let mut heading = String::new();
-    for event in Parser::new_with_broken_link_callback(text, Options::ENABLE_TABLES, Some(undefined)) {
+fn links(page: &str) -> Vec<String> {
+    let mut links = Vec::new();
+    for event in Parser::new_ext(page, Options::ENABLE_TABLES) {
         match event {
             Event::Start(Tag::Link { link_type: LinkType::Email, .. }) => {}
             Event::Start(Tag::Link { dest_url, .. } | Tag::Image { dest_url, .. }) => {
-                page.links.push(dest_url.into_string())
+                links.push(dest_url.into_string())
             }
-            Event::Html(html) | Event::InlineHtml(html) => {
-                page.links.extend(attributes(&html, &["href", "src", "srcset"]));
-                page.anchors.extend(attributes(&html, &["id", "name"]));
-            }
-            Event::Start(Tag::Heading { .. }) => heading.clear(),
-            Event::Text(text) | Event::Code(text) => heading.push_str(&text),
-            Event::End(TagEnd::Heading(_)) => add_anchor(&mut page, &heading),
+            Event::Html(html) | Event::InlineHtml(html) => links.extend(attributes(&html, &["href", "src", "srcset"])),
             _ => {}
         }
     }
-    page
-}
-
-/// A repeated heading gets a number.
-fn add_anchor(page: &mut Page, heading: &str) {
-    let kept = heading.to_lowercase().replace(|c: char| !c.is_alphanumeric() && !" -_".contains(c), "");
-    let first = kept.replace(' ', "-");
-    let mut anchor = first.clone();
-    let mut repeats = 0;
-    while !page.anchors.insert(anchor) {
-        repeats += 1;
-        anchor = format!("{first}-{repeats}");
-    }
+    links
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::folder_with;
-    use super::{dead_links, links_to_files, links_to_internals};
-
-    const GUIDE: &str = "# Run `dlock`, once!\n## Limits\n## Limits\n```sh\n# a comment\n```\n[up](../README.md)";
-
-    fn problems(readme: &str) -> Vec<String> {
-        dead_links(folder_with(&[("README.md", readme), ("docs/guide.md", GUIDE)]).path()).unwrap()
-    }
-
-    #[test]
-    fn working_links_are_accepted() {
-        let links = "# Top\n[a](docs/guide.md#run-dlock-once) [b](docs/guide.md#limits-1) [c](docs) [d](#top) \
-                     [e](https://example.com/x) `[f](code.md)` list[0]";
-        assert_eq!(problems(links), [""; 0]);
-    }
-
-    #[test]
-    fn planted_dead_link_is_found() {
-        for link in ["[a](gone.md)", "![a](gone.svg)", "[a]\n\n[a]: gone.md", "[a][gone]", "<img src=\"gone.svg\">"] {
-            let found = problems(link);
-            assert!(
-                matches!(&found[..], [one] if one.contains("gone") && one.contains("no file")),
-                "{link}: {found:?}"
-            );
-        }
-    }
-
-    #[test]
-    fn planted_dead_anchor_is_found() {
-        for link in ["docs/guide.md#gone", "docs/guide.md#a-comment", "docs/guide.md#limits-2", "#limits"] {
-            let found = problems(&format!("| a |\n|---|\n| [a]({link}) |"));
-            assert!(
-                matches!(&found[..], [one] if one.contains(link) && one.contains("no heading")),
-                "{link}: {found:?}"
-            );
-        }
-    }
+    use super::{links_to_files, links_to_internals};
 
     #[test]
     fn only_pages_for_contributors_may_link_to_the_internals() {

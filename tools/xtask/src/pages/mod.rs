@@ -5,13 +5,39 @@ mod markdown;
 mod rustdoc;
 mod words;
 
+use crate::checks::run_all;
 use crate::package::{published, target_folder};
 use crate::shell::{TaskResult, at, root};
+use crate::tools::{lychee, rumdl};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// Checks the repository's Markdown pages. This compiles nothing.
 pub(crate) fn check() -> TaskResult {
-    let mut problems = markdown::dead_links(&root())?;
+    run_all(&[("lychee", check_links), ("rumdl", check_form), ("our own rules", check_own_rules)])
+}
+
+/// Finds links to missing files and headings. Links to other hosts are not followed.
+fn check_links() -> TaskResult {
+    run_on_pages(lychee()?.args(["--offline", "--include-fragments", "--no-progress"]))
+}
+
+/// Finds prose that is too wide, and references without a definition.
+fn check_form() -> TaskResult {
+    run_on_pages(rumdl()?.arg("check"))
+}
+
+/// The error has all that the tool has printed.
+fn run_on_pages(tool: &mut Command) -> TaskResult {
+    let output = tool.args(files(&root(), "md")?).current_dir(root()).output().map_err(|error| error.to_string())?;
+    if output.status.success() {
+        return Ok(());
+    }
+    Err(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).trim().to_owned())
+}
+
+fn check_own_rules() -> TaskResult {
+    let mut problems = Vec::new();
     let mut readmes = vec![root().join("bindings/python/README.md")];
     for package in published()? {
         match package.manifest["readme"].as_str() {

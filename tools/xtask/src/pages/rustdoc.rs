@@ -6,7 +6,7 @@ use crate::shell::TaskResult;
 use std::path::Path;
 
 pub(super) fn dead_links(pages: &Path) -> TaskResult<Vec<String>> {
-    links::dead(pages, "html", parse)
+    links::dead(pages, parse)
 }
 
 /// Finds the examples of `dlocks` that name a crate which an application can't import. The module `backend` and its
