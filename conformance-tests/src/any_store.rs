@@ -271,6 +271,10 @@ impl<S: RecordStore> RecordStore for Erased<S> {
         self.0.close().await
     }
 
+    fn is_kept_by_command(&self, origin: &str) -> bool {
+        self.0.is_kept_by_command(origin)
+    }
+
     #[cfg(unix)]
     fn liveness_fd(&self) -> Option<std::os::fd::OwnedFd> {
         self.0.liveness_fd()

@@ -234,6 +234,10 @@ impl RecordStore for BehindProxy {
         self.store.close().await
     }
 
+    fn is_kept_by_command(&self, origin: &str) -> bool {
+        self.store.is_kept_by_command(origin)
+    }
+
     #[cfg(unix)]
     fn liveness_fd(&self) -> Option<std::os::fd::OwnedFd> {
         self.store.liveness_fd()

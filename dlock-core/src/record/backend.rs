@@ -76,7 +76,7 @@ impl<S: RecordStore> RecordBackend<S> {
     fn info(&self, key: &LockKey, mut snapshot: Snapshot<S::Version>) -> Result<LockInfo> {
         let view = self.0.view(key, &snapshot)?;
         snapshot.record.remove_expired(&view);
-        Ok(lock_info(key, &snapshot, &view))
+        Ok(lock_info(&*self.0.store, key, &snapshot, &view))
     }
 
     /// Gives a parked lock a new time. Returns whether the record has that lock.
@@ -203,7 +203,12 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
     }
 }
 
-pub(super) fn lock_info<V>(key: &LockKey, snapshot: &Snapshot<V>, view: &ExpiryView) -> LockInfo {
+pub(super) fn lock_info<S: RecordStore>(
+    store: &S,
+    key: &LockKey,
+    snapshot: &Snapshot<S::Version>,
+    view: &ExpiryView,
+) -> LockInfo {
     let since = |entry: &Entry| Some(SystemTime::UNIX_EPOCH + Duration::from_micros(entry.since));
     let mut info = LockInfo::free(key.clone());
     // Show the last token only if the key has a record. Without a record, some stores return the largest token of any
@@ -215,8 +220,11 @@ pub(super) fn lock_info<V>(key: &LockKey, snapshot: &Snapshot<V>, view: &ExpiryV
         holder.label = Some(entry.label.clone());
         holder.mode = Some(entry.mode);
         holder.token = Some(FencingToken(*token));
-        // The store's clock is known only approximately, so the computed remaining time may exceed the TTL.
-        holder.remaining = Some(expires.since(view.now.earliest).min(entry.ttl()));
+        holder.is_kept_by_command = entry.origin.as_deref().is_some_and(|origin| store.is_kept_by_command(origin));
+        if !holder.is_kept_by_command {
+            // The store's clock is known only approximately, so the computed remaining time may exceed the TTL.
+            holder.remaining = Some(expires.since(view.now.earliest).min(entry.ttl()));
+        }
         holder.since = since(entry);
         info.holders.push(holder);
     }

@@ -140,7 +140,7 @@ impl<S: RecordStore> RecordUpdater<S> {
         let is_contended = record.holder(&request.holder()).is_none() && (is_closed || !record.is_idle());
         *locked(&cached.last_wait) = is_contended.then_some(Duration::ZERO);
         if is_contended && is_closed && !wait.is_zero() {
-            request.report_waiting(lock_info(key, &reply.entered.snapshot, &reply.view));
+            request.report_waiting(lock_info(&*self.store, key, &reply.entered.snapshot, &reply.view));
             if request.cancel().is_fired() {
                 return Ok(Visited::Entered(Entrance::Cancelled));
             }

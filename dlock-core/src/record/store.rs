@@ -263,6 +263,12 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
         Ok(())
     }
 
+    /// Whether the process with this [`origin`](Self::origin) has died, and only its command keeps its locks. See
+    /// [`HolderInfo::is_kept_by_command`](crate::HolderInfo::is_kept_by_command).
+    fn is_kept_by_command(&self, _origin: &str) -> bool {
+        false
+    }
+
     /// See [`LockBackend::liveness_fd`](crate::LockBackend::liveness_fd).
     #[cfg(unix)]
     fn liveness_fd(&self) -> Option<std::os::fd::OwnedFd> {

@@ -65,6 +65,10 @@ pub struct HolderInfo {
     /// ZooKeeper if a lock changes hands in less than a round trip. In JSON, the field appears only if it is `true`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_left: bool,
+    /// Whether the holder's `dlock` has died, but a process of its command still has the file open that keeps a lock on
+    /// `local:`. The lease then has no end. In JSON, the field appears only if it is `true`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_kept_by_command: bool,
     /// When a finished job ends by the wall clock, in a store that has no clock of its own (rule P3).
     #[serde(skip)]
     pub(crate) job_ends: Option<SystemTime>,
@@ -101,6 +105,7 @@ impl HolderInfo {
             since: None,
             is_foreign_data: false,
             has_left: false,
+            is_kept_by_command: false,
             job_ends: None,
         }
     }

@@ -218,6 +218,10 @@ impl RecordStore for Store {
         Ok(())
     }
 
+    fn is_kept_by_command(&self, _: &str) -> bool {
+        false
+    }
+
     #[cfg(unix)]
     fn liveness_fd(&self) -> Option<std::os::fd::OwnedFd> {
         None
