@@ -1,5 +1,6 @@
 //! Reads a `local:` URL.
 
+use crate::default_file;
 use crate::lock_file::Access;
 use dlock_core::{Error, Result, StoreUrl};
 use std::path::PathBuf;
@@ -8,14 +9,18 @@ pub(crate) fn read(url: &StoreUrl) -> Result<(PathBuf, Access)> {
     if !url.hosts().is_empty() {
         return Err(Error::invalid_config("a local URL can't have a host; write local:/path/to/locks.db"));
     }
-    if url.path().is_empty() {
-        return Err(Error::invalid_config("the local URL has no path; write local:/path/to/locks.db"));
-    }
     let access = match url.param("sync") {
         None | Some("normal") => Access::Write,
         Some("full") => Access::WriteWithFullSync,
         Some(_) => return Err(Error::invalid_config("the parameter sync of a local URL must be normal or full")),
     };
+    let access = if url.is_read_only() { Access::Look } else { access };
+    if url.path().is_empty() {
+        if !url.is_read_only() {
+            default_file::create_folder()?;
+        }
+        return Ok((default_file()?, access));
+    }
     let first = url.path().split('/').next().unwrap_or_default();
     if first.starts_with(['~', '$']) && url.path().contains('/') && !std::path::Path::new(first).exists() {
         return Err(Error::invalid_config(format!(
@@ -23,5 +28,5 @@ pub(crate) fn read(url: &StoreUrl) -> Result<(PathBuf, Access)> {
              whole path"
         )));
     }
-    Ok((PathBuf::from(url.path()), if url.is_read_only() { Access::Look } else { access }))
+    Ok((PathBuf::from(url.path()), access))
 }

@@ -7,6 +7,7 @@ mod config;
 mod connect;
 mod database;
 mod db_thread;
+mod default_file;
 mod doorbell;
 mod error;
 #[cfg(any(target_os = "linux", target_os = "android"))]
@@ -26,4 +27,5 @@ mod store;
 mod urls;
 
 pub use connect::driver;
+pub use default_file::default_file;
 pub use store::{LocalBackend, LocalStore};

@@ -189,6 +189,13 @@ impl LivenessFile {
         }
     }
 
+    /// Whether the process of an entry is dead, but a command that it ran is not.
+    pub(crate) fn is_kept_by_command(&self, origin: &str) -> bool {
+        origin != self.origin_text
+            && Origin::parse(origin).is_some_and(|other| self.has_ended(&other))
+            && self.runs_command(Some(origin))
+    }
+
     pub(crate) fn runs_command(&self, origin: Option<&str>) -> bool {
         let Some(other) = origin.and_then(Origin::parse) else { return false };
         // A running command keeps its liveness file locked. If a file can't be checked, assume that it is locked.

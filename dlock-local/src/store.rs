@@ -279,6 +279,10 @@ impl RecordStore for LocalStore {
         Some(&self.notes)
     }
 
+    fn is_kept_by_command(&self, origin: &str) -> bool {
+        self.file.liveness.is_kept_by_command(origin)
+    }
+
     fn liveness_fd(&self) -> Option<std::os::fd::OwnedFd> {
         self.file.liveness.for_command().ok().map(Into::into)
     }

@@ -28,9 +28,6 @@ pub(crate) async fn doctor(store: &StoreArgs, json: bool) -> Result<ExitCode, Fa
     if examination.is_connected && !hosts.is_empty() {
         judge_hosts(&mut examination.diagnosis, &hosts);
     }
-    if store::given_url(store)?.is_none() {
-        examination.diagnosis.warn("url", store::PRIVATE);
-    }
     let worst = examination.diagnosis.findings.iter().map(|finding| finding.severity).max();
     let (verdict, summary, code) = match examination.failure() {
         Some(failure) => ("unfit", "locks don't work on this store", failure.code),
