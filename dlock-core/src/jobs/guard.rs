@@ -190,6 +190,15 @@ impl JobGuard {
         }
     }
 
+    /// Makes the run's failure use all attempts of its period or id, whatever limit the next caller has.
+    pub(super) fn use_all_attempts(&mut self) {
+        if let Some(open) = &mut self.open
+            && open.run.occasion.is_some()
+        {
+            open.run.count = Some(super::attempts::ALL_ATTEMPTS);
+        }
+    }
+
     /// Adds a text to the warning about the run's failure. It is not stored.
     pub(super) fn log_error(&mut self, error: String) -> &mut Self {
         if let Some(open) = &mut self.open {
