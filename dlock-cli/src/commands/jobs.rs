@@ -197,6 +197,9 @@ fn why_not_running(job: &JobHistory, has_replica: bool) -> String {
         }
         JobState::Due | JobState::Unfinished => format!("the run for {time} has not succeeded, and waits for a call"),
         JobState::Backoff(until) => format!("the next attempt, if one is left, starts at {}", text::time(until)),
+        JobState::OutOfAttempts(dlocks::__private::ALL_ATTEMPTS) => {
+            format!("the run for {time} has failed, but may have done its work; only `dlock retry` lets it run again")
+        }
         JobState::OutOfAttempts(used) => {
             format!("attempt {used} for {time} has not succeeded; if that was the last, `dlock retry` gives new ones")
         }

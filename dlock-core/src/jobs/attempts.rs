@@ -22,6 +22,9 @@ const FREE_STOPS: u32 = 100;
 const FIRST_BRAKE: Duration = Duration::from_secs(60);
 const BRAKE_FACTOR: u32 = 3;
 
+/// The count of a run that nobody may repeat before a retry. It uses up every allowance, even an unlimited one.
+pub const ALL_ATTEMPTS: u32 = u32::MAX;
+
 /// What uses up a period or an id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Allowance {
@@ -44,6 +47,9 @@ impl Allowance {
 
     /// How many attempts these runs have used. They come newest first.
     pub(super) fn used(self, runs: &[&Run]) -> u32 {
+        if runs.iter().any(|run| run.count == Some(ALL_ATTEMPTS)) {
+            return ALL_ATTEMPTS;
+        }
         if self.excuses_interruptions() {
             return tally(runs).failures;
         }
@@ -52,7 +58,7 @@ impl Allowance {
     }
 
     pub(super) fn is_used_up_by(self, used: u32) -> bool {
-        matches!(self, Self::Starts(limit) | Self::Failures(limit) if used >= limit)
+        used == ALL_ATTEMPTS || matches!(self, Self::Starts(limit) | Self::Failures(limit) if used >= limit)
     }
 
     /// When the next attempt may start after this failed run, with which `used` attempts are gone.

@@ -141,8 +141,12 @@ impl JobCall {
     fn out_of_attempts(&self, used: u32, last: &Run) -> Error {
         let what = if self.span().is_some() { "period" } else { "id" };
         let state = if last.state == RunState::Running { RunState::NeverEnded } else { last.state };
+        let why = match used {
+            super::attempts::ALL_ATTEMPTS => "a failed run may have done its work".to_owned(),
+            _ => format!("{used} used"),
+        };
         let message = format!(
-            "the job has no attempt left for this {what} ({used} used; the last one, by {:?}: {state}); retry or \
+            "the job has no attempt left for this {what} ({why}; the last one, by {:?}: {state}); retry or \
              force it to run again",
             last.label.as_deref().unwrap_or_default()
         );

@@ -1,5 +1,6 @@
 //! What the command and the Python package need.
 
+pub use super::attempts::ALL_ATTEMPTS;
 pub use crate::flow::retry::{Retry, Stake, Verdict};
 pub use crate::patterns::background::End;
 
@@ -49,6 +50,12 @@ pub fn take_lock(guard: &mut JobGuard) -> Option<(LockGuard, Option<Duration>)> 
 /// Like [`JobGuard::succeed`], with a text for the history.
 pub fn succeed_with(mut guard: JobGuard, detail: &str) -> impl Future<Output = Result<()>> + Send + use<> {
     guard.end(RunState::Succeeded, detail)
+}
+
+/// Like [`JobGuard::fail`], but nobody repeats the run before a retry, because most of its work may be done.
+pub fn give_up(mut guard: JobGuard, detail: &str) -> impl Future<Output = Result<()>> + Send + use<> {
+    guard.use_all_attempts();
+    guard.end(RunState::Failed, detail)
 }
 
 /// Says that the work of this run has not started, so that its end uses no attempt.
