@@ -100,7 +100,7 @@ fn hangup_removes_the_queue_entry_of_acquire() {
 
 #[test]
 fn looking_creates_no_file_and_no_folder() {
-    for setting in ["", "unset DLOCK_URL; export XDG_STATE_HOME=$PWD/state;"] {
+    for setting in ["", "export DLOCK_URL=local: XDG_STATE_HOME=$PWD/state;"] {
         let store = TestStore::local();
         expect(&store, &format!("{setting} dlock ls && dlock show k && dlock jobs && dlock deadlocks"), 0, "");
         if cfg!(feature = "exporter") {
