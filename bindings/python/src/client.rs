@@ -140,12 +140,14 @@ impl Client {
         self.call(|locks| async move { locks.break_lock(&key, &holder).await })
     }
 
-    /// Fills the slot, or says why the job is skipped. `deadlock` is as for `acquire`.
-    fn begin_job(&self, job: JobSettings, slot: &Slot, deadlock: Option<String>) -> Raises<Call> {
+    /// Fills the slot, or says why the job is skipped. `deadlock` is as for `acquire`. With `takes_over`, the call
+    /// waits to see whether a run elsewhere has died.
+    fn begin_job(&self, job: JobSettings, slot: &Slot, deadlock: Option<String>, takes_over: bool) -> Raises<Call> {
         let slot = slot.clone();
         self.call(|locks| async move {
             let begun = match deadlock {
                 Some(message) => job.begin_in_own_block(&locks, message).await,
+                None if takes_over => Box::pin(job.begin_or_take_over(&locks)).await,
                 None => job.job(&locks).begin().await,
             };
             match begun? {

@@ -4,7 +4,8 @@ use crate::error::{Raises, check_parking_time, in_argument, without_panic};
 use crate::slot::Guard;
 use dlocks::__private::{utc_offset, zone_name};
 use dlocks::{
-    Election, Error, ErrorKind, Job, JobGuard, JobOutcome, JobRun, Lock, LockKey, Locks, Period, Result, RunState, Ttl,
+    Election, Error, ErrorKind, Job, JobGuard, JobOutcome, JobRun, Lock, LockInfo, LockKey, Locks, Period, Result,
+    RunState, Ttl,
 };
 use pyo3::prelude::*;
 use std::sync::Arc;
@@ -198,7 +199,38 @@ impl JobSettings {
     }
 }
 
+/// A waiter notices within this time that a lease has ended.
+const TIME_TO_NOTICE: Duration = Duration::from_secs(2);
+
 impl JobSettings {
+    /// Begins a run for a decorated call, whose caller takes a skip for a success. If the job is running, its worker
+    /// may be dead, and this call may be the redelivery of its task.
+    pub(crate) async fn begin_or_take_over(&self, locks: &Locks) -> Result<JobOutcome<JobGuard>> {
+        let job = self.job(locks).due_at(SystemTime::now());
+        let info = match job.begin().await? {
+            JobOutcome::RunningElsewhere(info) => info,
+            outcome => return Ok(outcome),
+        };
+        if self.once_for.is_some() {
+            return job.wait().begin().await;
+        }
+        // A long run must not block one worker for each call.
+        match job.wait_at_most(self.time_to_expire(locks, &info)?).begin().await {
+            Err(error) if error.kind() == ErrorKind::TimedOut => Ok(JobOutcome::RunningElsewhere(info)),
+            begun => begun,
+        }
+    }
+
+    /// How long it takes until a waiter has the lock, if its holders are dead.
+    fn time_to_expire(&self, locks: &Locks, info: &LockInfo) -> Result<Duration> {
+        let ttl = self.lock.lock(locks).requested_ttl()?;
+        // A ticket, a finished job or another program's value may stay for a day, and is no run of this job.
+        let runs = info.holders.iter().filter(|one| one.label.is_some() && !one.is_ticket() && !one.is_finished_job());
+        let lease = runs.filter_map(|holder| holder.remaining).max().unwrap_or(ttl);
+        let lateness = locks.capabilities().expires_within(ttl).saturating_sub(ttl);
+        Ok(lease + lateness + TIME_TO_NOTICE)
+    }
+
     /// Begins a run for a caller whose own block holds the lock. Where the call would wait, it fails with `Deadlock`
     /// and `message`.
     pub(crate) async fn begin_in_own_block(&self, locks: &Locks, message: String) -> Result<JobOutcome<JobGuard>> {

@@ -16,6 +16,6 @@ def adopt(ticket):
 
 
 @app.task
-@counting.locks.job("report", once_for="42", wait=True)
+@counting.locks.job("report", once_for="42")
 def report(text):
     return text

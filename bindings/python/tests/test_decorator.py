@@ -1,10 +1,14 @@
 import asyncio
 import inspect
 import logging
-from types import SimpleNamespace
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+from types import MappingProxyType, SimpleNamespace
 
 import pytest
 
+import dlocks
 from support import is_unused
 
 
@@ -82,95 +86,88 @@ def test_each_tenant_has_a_job_of_its_own(memory):
         bill("k" * 256)
 
 
-@pytest.mark.parametrize(
-    ("key", "filled"),
-    [
-        ("{billing}:nightly", "{billing}:nightly"),
-        ("{billing}:{tenant}", "{billing}:acme"),
-        ("{{tenant}}/{tenant!r:>7}", "{{tenant}}/ 'acme'"),
-        ("}{/{}/{0}/{tenants}/{tenant", "}{/{}/{0}/{tenants}/{tenant"),
-    ],
-)
-def test_job_keeps_the_braces_that_name_no_parameter(memory, key, filled):
-    assert memory.job(key)(lambda tenant="acme": held_keys(memory))() == [filled]
-
-
 def warnings_of(caplog):
     return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
 
 
-def test_braces_that_no_parameter_fills_get_one_warning_and_stay(memory, caplog):
-    class Command:
-        @memory.job("invoices/{tenant}", once_per="year")
-        def handle(self, *args, **options):
-            return held_keys(memory)
-
-    assert [Command().handle(tenant=tenant) for tenant in "abc"] == [["invoices/{tenant}"], None, None]
-    (warning,) = warnings_of(caplog)
-    assert "Command.handle fills {tenant} in" in warning
-    assert "run or spawn" in warning
-    assert "hash tag of Redis" in warning
-
-
+@pytest.mark.parametrize("body", [lambda tenant: 1, lambda self, tenant, *args, **options: 1])
 @pytest.mark.parametrize(
     ("key", "once_for", "braces"),
     [
         ("{billing}:{tenant}", None, "{billing}"),
         ("k", "{release.major:02}", "{release.major:02}"),
-        ("{a}/{tenant}/{a}", "{b}", "{a}, {b}"),
+        ("{a}/{tenant}/{a}", None, "{a}"),
         ("{{tenant}}/{}/{tenant-id}", None, "{{tenant}}, {}, {tenant-id}"),
     ],
 )
-def test_warning_names_all_unfilled_braces_once(memory, caplog, key, once_for, braces):
-    async def bill(tenant):
-        pass
-
-    for _ in range(2):
-        memory.job(key, once_for=once_for)(bill)
-    (warning,) = warnings_of(caplog)
-    assert f"fills {braces} in" in warning
+def test_braces_that_no_parameter_fills_are_refused_at_once(
+    memory: dlocks.Locks, body: Callable[..., int], key: str, once_for: str | None, braces: str
+) -> None:
+    with pytest.raises(ValueError, match=re.escape(f"fills {braces} in")):
+        memory.job(key, once_for=once_for)(body)
 
 
-def test_filled_braces_and_hash_tags_get_no_warning(memory, caplog):
-    for body in [lambda: 1, lambda self: 1, lambda cls: 1]:
+@pytest.mark.parametrize("body", [lambda: 1, lambda self: 1, max])
+def test_function_without_arguments_is_refused_too(memory: dlocks.Locks, body: Callable[..., int]) -> None:
+    with pytest.raises(ValueError, match=re.escape("the parameter tag='{billing}', or call the job's run")):
         memory.job("{billing}:nightly")(body)
+
+
+def test_advice_for_literal_braces_keeps_the_key(memory: dlocks.Locks) -> None:
+    assert memory.job("{tag}:nightly")(lambda tag="{billing}": held_keys(memory))() == ["{billing}:nightly"]
+    assert memory.job("{billing}:nightly").run(lambda held: held.name) == dlocks.Ran("{billing}:nightly")
+    memory.job("{billing}:spawn", once_for="1").spawn(lambda held: 1).stop()
+
+
+def test_job_fills_items_attributes_and_formats(memory: dlocks.Locks) -> None:
     handle = memory.job("invoices/{options[tenant]}")(lambda self, *args, **options: held_keys(memory))
     assert handle(None, tenant="a") == ["invoices/a"]
-    memory.job("{self.name}/{number:{width}}")(lambda self, number, width: 1)
-    memory.job("{billing}:run").run(lambda held: 1)
-    memory.job("{billing}:spawn", once_for="1").spawn(lambda held: 1).stop()
-    assert warnings_of(caplog) == []
+    bill = memory.job("}/{self.name!r:>{width}}/{")(lambda self, width: held_keys(memory))
+    assert bill(SimpleNamespace(name="a"), 4) == ["}/ 'a'/{"]
 
 
-@pytest.mark.parametrize("value", [{"a", "b"}, frozenset("ab"), {"b": 1, "a": 2}, {"a": 1}.keys(), (1, {"a", "b"})])
+@dataclass
+class Order:
+    tags: set[str]
+
+
+@dataclass
+class NamedOrder(Order):
+    def __repr__(self) -> str:
+        return "order"
+
+
+UNORDERED = [{"a", "b"}, frozenset("ab"), {"b": 1, "a": 2}, {"a": 1}.keys(), MappingProxyType({"a": 1})]
+
+
+@pytest.mark.parametrize("value", [*UNORDERED, (1, {"a", "b"}), [[{"a", "b"}]], Order({"a", "b"})])
 @pytest.mark.parametrize("kind", ["lock", "all", "job", "once_for"])
-def test_whole_set_or_dict_gets_one_warning_per_function_and_keeps_its_key(memory, caplog, kind, value):
+def test_whole_set_or_dict_is_refused_and_its_text_keeps_the_key(
+    memory: dlocks.Locks, kind: str, value: object
+) -> None:
     decorator = {
         "lock": memory.lock("{tenants}"),
-        "all": memory.all(["{tenants!r}"]),
+        "all": memory.all(["{tenants!s}"]),
         "job": memory.job("{tenants}"),
-        "once_for": memory.job(str(value), once_for="{tenants}", force=True),
+        "once_for": memory.job("k", once_for="{tenants!r}"),
     }[kind]
 
-    def bill(tenants):
-        return held_keys(memory)
+    async def remind(tenants: object) -> None:
+        pass
 
-    async def remind(tenants):
-        return held_keys(memory)
-
-    for _ in range(2):
-        assert decorator(bill)(value) == asyncio.run(decorator(remind)(value)) == [str(value)]
-    first, second = [warning for warning in warnings_of(caplog) if "whole set or dict" in warning]
-    assert ".bill " in first
-    assert ".remind " in second
+    bill = decorator(lambda tenants: held_keys(memory))
+    for call in [lambda: bill(value), lambda: asyncio.run(decorator(remind)(value))]:
+        with pytest.raises(TypeError, match=r"whole set or dict.*pass str\(value\)"):
+            call()
+    assert bill(str(value)) == ["k" if kind == "once_for" else str(value)]
 
 
-def test_values_with_a_stable_text_get_no_warning(memory, caplog):
+def test_values_with_a_stable_text_are_accepted(memory, caplog):
     class Tenant(dict):
         def __str__(self):
             return self["name"]
 
-    for value in [sorted({"b", "a"}), (1, 2), "{'a'}", Tenant(name="a")]:
+    for value in [sorted({"b", "a"}), (1, 2), "{'a'}", Tenant(name="a"), NamedOrder({"a", "b"})]:
         bill = memory.lock("{options[tenant]}")(lambda **options: held_keys(memory))
         assert bill(tenant=value, unused={1, 2}) == [str(value)]
     assert warnings_of(caplog) == []

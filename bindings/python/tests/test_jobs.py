@@ -76,9 +76,9 @@ def test_job_that_lost_its_lock_is_not_done(memory):
     assert memory.job("k").history().last_success is None
 
 
-def test_job_that_exits_is_not_done(memory):
+def test_job_that_exits_with_an_error_is_not_done(memory):
     with pytest.raises(SystemExit):
-        memory.job("k").run(lambda _: sys.exit())
+        memory.job("k").run(lambda _: sys.exit(1))
     assert [run.state for run in memory.job("k").history().runs] == ["cancelled"]
 
 

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import socket
 import sys
@@ -56,8 +57,14 @@ def test_celery_workers_count_adopt_a_ticket_and_run_a_job_once(start, python, c
     assert counter() == 60
 
 
-def test_celery_task_of_the_manual_runs_again_after_its_worker_is_killed(start, python, locks, server_url, tmp_path):
+@pytest.mark.parametrize("has_id", [False, pytest.param(True, marks=pytest.mark.full)])
+def test_celery_task_of_the_manual_runs_again_after_its_worker_is_killed(
+    start, python, locks, server_url, tmp_path, has_id
+):
     recipe = example("@app.task").replace('"memory://"', f"{server_url('redis')!r}, backend={server_url('redis')!r}")
+    assert "wait" not in recipe
+    if has_id:
+        recipe = re.sub(r"once_per=.*\)", 'once_for="42")', recipe)
     (tmp_path / "manual.py").write_text(f"""
 import dlocks, os, pathlib, signal
 locks = dlocks.connect(os.environ["DLOCK_URL"], ttl=4)
@@ -65,6 +72,8 @@ def print(text):
     if not os.path.exists("crashed"):
         pathlib.Path("crashed").touch()
         os.kill(os.getpid(), signal.SIGKILL)
+    with open("work", "a") as work:
+        work.write(text)
 {recipe}
 app.conf.task_default_queue = {tmp_path.name!r}
 """)
@@ -73,6 +82,7 @@ app.conf.task_default_queue = {tmp_path.name!r}
     finish(python("import manual; manual.send_invoices.delay().get()"))
     runs = locks.job("invoices").history().runs
     assert [runs[0].state, runs[-1].state] == ["succeeded", "never_ended"]
+    assert (tmp_path / "work").read_text() == "sending the invoices"
 
 
 @pytest.fixture

@@ -1,10 +1,13 @@
 """Work that ends with `sys.exit`."""
 
+import subprocess
 import sys
+import textwrap
 
 import pytest
 
-from support import PATIENCE, eventually, example, finish, states
+import dlocks
+from support import PATIENCE, Start, eventually, example, finish, states
 
 PATCH = "from gevent import monkey; monkey.patch_all()"
 CURE = "return from the function instead of calling sys.exit(0)"
@@ -46,17 +49,23 @@ def test_exit_under_gevent_is_no_success(locks, python):
     assert locks.job("k").history().last_success is None
 
 
-def test_exit_of_an_async_function_is_no_success(locks, python):
-    process = python("""
+@pytest.mark.parametrize("work", ["work", "lambda held: work(held)"])
+@pytest.mark.parametrize("has_handler", [False, True])
+def test_exit_of_spawned_async_work_ends_the_program_and_counts_unless_a_signal_may_have_caused_it(
+    locks: dlocks.Locks, python: Start, work: str, has_handler: bool
+) -> None:
+    process = python(f"""
         async def work(held):
             sys.exit(0)
         async def main():
-            locks.job("k", once_for="1").spawn(work)
+            if {has_handler}:
+                signal.signal(signal.SIGTERM, print)
+            locks.job("k", once_for="1").spawn({work})
             await asyncio.sleep(3600)
         asyncio.run(main())
     """)
-    assert CURE in errors_of(process)
-    assert locks.job("k").history().last_success is None
+    errors_of(process)
+    assert (locks.job("k").history().last_success is None) == has_handler
 
 
 def test_exit_of_a_forked_child_does_not_decide_its_parents_run(locks, python):
@@ -165,17 +174,117 @@ def test_leader_may_exit_with_0_when_it_resigns(python):
     finish(process)
 
 
-def test_script_whose_decorated_job_exits_learns_the_cure(locks, python):
-    script = """
-        @locks.job("k", once_for="1")
+@pytest.mark.parametrize(
+    "script",
+    [
+        "job(lambda: (print('ran'), sys.exit(0)))()",
+        "job.run(lambda held: (print('ran'), sys.exit()))",
+        "job(lambda: (asyncio.run(asyncio.sleep(0)), print('ran'), sys.exit(0)))()",
+        "signal.signal(signal.SIGPIPE, signal.SIG_DFL); job(lambda: (print('ran'), sys.exit(0)))()",
+        "sys.argv += ['-h', 'db', '--version', '42']; job(lambda: (print('ran'), sys.exit(0)))()",
+        "async def main(): print('ran'); sys.exit(0)\nasyncio.run(job(main)())",
+    ],
+)
+def test_own_exit_is_a_success_and_still_ends_the_script(locks: dlocks.Locks, python: Start, script: str) -> None:
+    machines = [python(f"job = locks.job('k', once_for='1', wait=True)\n{script}\nprint('went on')") for _ in range(3)]
+    assert sorted(map(finish, machines)) == ["ran", "went on", "went on"]
+    assert states(locks.job("k")) == ["succeeded"]
+
+
+AFTER_A_SIGNAL = {
+    "handler that exits": """
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
         def main():
+            signal.raise_signal(signal.SIGTERM)
+    """,
+    "handler that sets a flag": """
+        signal.signal(signal.SIGTERM, lambda *_: None)
+        def main():
+            signal.raise_signal(signal.SIGTERM)
             sys.exit(0)
-        main()
-    """
-    errors = errors_of(python(script))
-    assert "'k' has ended with SystemExit" in errors
-    assert CURE in errors
+    """,
+    "handler that is gone": """
+        from signal import signal as set_handler
+        def main():
+            previous = set_handler(signal.SIGINT, lambda *_: None)
+            signal.raise_signal(signal.SIGINT)
+            set_handler(signal.SIGINT, previous)
+            sys.exit(0)
+    """,
+    "handler of a closed loop": """
+        async def serve():
+            stop = asyncio.Event()
+            asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
+            signal.raise_signal(signal.SIGTERM)
+            await stop.wait()
+        def main():
+            asyncio.run(serve())
+            sys.exit(0)
+    """,
+    "Ctrl-C": """
+        def main():
+            try:
+                signal.raise_signal(signal.SIGINT)
+            except KeyboardInterrupt:
+                sys.exit(0)
+    """,
+    "Ctrl-C in asyncio": """
+        async def main():
+            try:
+                signal.raise_signal(signal.SIGINT)
+                await asyncio.sleep(3600)
+            except asyncio.CancelledError:
+                pass
+            sys.exit(0)
+    """,
+}
+
+
+@pytest.mark.parametrize("case", AFTER_A_SIGNAL)
+def test_exit_that_a_signal_may_have_caused_is_no_success(locks: dlocks.Locks, python: Start, case: str) -> None:
+    script = textwrap.dedent(AFTER_A_SIGNAL[case]) + "asyncio.run(locks.job('k', once_for='1')(main)())"
+    assert CURE in errors_of(python(script))
     assert states(locks.job("k")) == ["cancelled"]
+
+
+COMMANDS = {
+    "click": """
+        import click
+        @job
+        @click.command()
+        @click.version_option("1.0", "-v", "--version")
+        def main():
+            print("ran")
+    """,
+    "argparse": """
+        import argparse
+        @job
+        def main():
+            parser = argparse.ArgumentParser()
+            parser.add_argument("-v", "--version", action="version", version="1.0")
+            parser.parse_args()
+            print("ran")
+            sys.exit(0)
+    """,
+    "by hand": """
+        @job
+        def main():
+            print("1.0" if sys.argv[1:] else "ran")
+            sys.exit(0)
+    """,
+}
+
+
+@pytest.mark.parametrize("parser", COMMANDS)
+def test_command_runs_once_on_three_machines_also_after_help(locks: dlocks.Locks, python: Start, parser: str) -> None:
+    def call(*arguments: str) -> subprocess.Popen[str]:
+        first = f"sys.argv += {arguments}; job = locks.job('k', once_per=3650 * 86400)"
+        return python(f"{first}{textwrap.dedent(COMMANDS[parser])}main()")
+
+    for question in ["--help", "--version", "-h" if parser == "by hand" else "-v"]:
+        assert CURE not in errors_of(call(question))
+        assert locks.job("k").history().last_success is None
+    assert sorted(map(finish, [call() for _ in range(3)])) == ["", "", "ran"]
 
 
 def test_click_command_of_the_manual_runs_once(start, tmp_path):

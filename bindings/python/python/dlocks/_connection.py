@@ -37,10 +37,6 @@ class Connection:
         self.config = _native.Config(*self._arguments)
         self.is_closed = False
         self.candidates: weakref.WeakSet[_native.Candidate] = weakref.WeakSet()
-        # The decorated functions that a warning has named, each with its unfilled braces.
-        self.reported_braces: set[tuple[str, str]] = set()
-        # The decorated functions that got a warning about a set or a dict in their key.
-        self.reported_collections: set[str] = set()
         # By process id, because a server that forks in C, such as uWSGI, may skip Python's fork hooks.
         self.clients: dict[int, _native.Client] = {}
 

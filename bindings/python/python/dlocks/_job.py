@@ -1,15 +1,16 @@
 """Jobs: work that succeeds once per period or id."""
 
 import functools
+import inspect
 import os
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import Any, Generic, ParamSpec, TypeAlias, TypeVar, overload
+from typing import Any, Generic, NamedTuple, ParamSpec, TypeAlias, TypeVar, cast, overload
 
-from . import _body, _deadlock, _info, _template, _worker
+from . import _body, _deadlock, _exit, _info, _template, _worker
 from ._arguments import moment, optional, text
 from ._block import Block, looks_successful
 from ._connection import Connection
@@ -82,13 +83,21 @@ def _warn_about_exit(held: Held, error: SystemExit) -> None:
             held.name,
             error,
         )
-    elif looks_successful(error):
+    elif looks_successful(error) and not _exit.is_of_help(error):
         logger.warning(
-            "the job %r has ended with SystemExit, which is no success because a signal handler may have raised "
+            "the job %r has ended with SystemExit, which is no success because a signal may have caused "
             "it, so the job may run again; return from the function instead of calling sys.exit(0), and call a "
             "command of click with standalone_mode=False",
             held.name,
         )
+
+
+class Waiting(NamedTuple):
+    """How the calls of a job wait for a run elsewhere."""
+
+    may_wait_for_ever: bool
+    # Whether a decorated call waits to see if that run has died.
+    decorator_takes_over: bool
 
 
 @dataclass
@@ -97,14 +106,16 @@ class _Turn(Context[Held | AlreadyDone | RunningElsewhere]):
     key: _deadlock.Key
     settings: JobSettings
     may_wait_for_ever: bool
+    takes_over: bool = False
 
     def _keys(self) -> list[_deadlock.Key]:
         return [self.key]
 
     def _fill(self, block: Block, *, is_blocking: bool) -> Call:
-        is_deadlock = self.may_wait_for_ever and _deadlock.is_blocked(self.key, is_blocking=is_blocking)
+        may_wait = self.may_wait_for_ever or self.takes_over
+        is_deadlock = may_wait and _deadlock.is_blocked(self.key, is_blocking=is_blocking)
         deadlock = _deadlock.message(self.key) if is_deadlock else None
-        return self.connection.client().begin_job(self.settings, block.slot, deadlock)
+        return self.connection.client().begin_job(self.settings, block.slot, deadlock, self.takes_over)
 
     def _target(self, slot: Slot, result: Json) -> Held | AlreadyDone | RunningElsewhere:
         match result:
@@ -144,20 +155,26 @@ class SpawnedJob:
 class Job:
     """A job, from `Locks.job`. Call `spawn` or `run`, or use it as a decorator. A run that raises is not done.
 
-    That includes `sys.exit(0)`, except in a plain function that is spawned. The function must finish its work before it
-    returns. If it returns a coroutine, a generator or a future without a result, the run fails with `TypeError`. The
-    package can't detect other unfinished work, such as a running thread or a lazy query.
+    The work's own `sys.exit(0)` is a success, and then ends the program as usual. The exit of `--help` or `--version`
+    is not. Neither is an exit that a signal may have caused: one during a `KeyboardInterrupt`, under gevent, or in a
+    process that has or had a signal handler of its own.
+
+    The function must finish its work before it returns. If it returns a coroutine, a generator or a future without a
+    result, the run fails with `TypeError`. The package can't detect other unfinished work, such as a running thread or
+    a lazy query.
     """
 
     def __init__(
-        self, connection: Connection, key: str, settings: JobSettings, *, once_for: str | None, may_wait_for_ever: bool
+        self, connection: Connection, key: str, settings: JobSettings, *, once_for: str | None, waiting: Waiting
     ) -> None:
         connection.config.check_job(settings)
         self._connection = connection
         self._key = key
         self._settings = settings
-        self._turn = _Turn(connection, connection.key(key), settings, may_wait_for_ever)
+        self._turn = _Turn(connection, connection.key(key), settings, waiting.may_wait_for_ever)
         self._once_for = once_for
+        self._waiting = waiting
+        _exit.watch_handlers()
 
     def run(self, body: Callable[[Held], T]) -> JobOutcome[T]:
         """Calls `body` under the lock, unless the job is done or running.
@@ -166,34 +183,45 @@ class Job:
         success was recorded, it is logged as a warning instead.
         """
         _body.check(body)
-        with self._turn as turn:
-            if not isinstance(turn, Held):
-                return turn
-            with _as_current(turn, self._settings):
-                return Ran(_body.finished(body(turn)))
+        return self._run(self._turn, body)
+
+    def _run(self, turn: _Turn, body: Callable[[Held], T]) -> JobOutcome[T]:
+        own_exit = _exit.OwnExit()
+        with turn as held:
+            if not isinstance(held, Held):
+                return held
+            with _as_current(held, self._settings), own_exit:
+                return Ran(_body.finished(body(held)))
+        raise cast(SystemExit, own_exit.error)
 
     async def run_async(self, body: Callable[[Held], Awaitable[T]]) -> JobOutcome[T]:
         """Like `run`, for asyncio. If the lock is lost, `body` is cancelled."""
         _body.check(body)
-        async with self._turn as turn:
-            if not isinstance(turn, Held):
-                return turn
-            with _as_current(turn, self._settings):
-                return Ran(_body.finished(await body(turn)))
+        return await self._run_async(self._turn, body)
+
+    async def _run_async(self, turn: _Turn, body: Callable[[Held], Awaitable[T]]) -> JobOutcome[T]:
+        own_exit = _exit.OwnExit()
+        async with turn as held:
+            if not isinstance(held, Held):
+                return held
+            with _as_current(held, self._settings), own_exit:
+                return Ran(_body.finished(await body(held)))
+        raise cast(SystemExit, own_exit.error)
 
     def spawn(self, work: Callable[[Held], object]) -> SpawnedJob:
         """Runs the job whenever it is due, until `stop` or until the client is closed. Call it on every replica.
 
         `work` gets the held lock. Each run of a plain function has a new thread, and each run of an async one a new
-        task of this loop. After each run, the package closes the run's Django database connections. The job belongs
-        to this process, so call `spawn` after a fork.
+        task of this loop. So does a coroutine that a plain function returns, as `lambda held: work(pool, held)` does;
+        without a running loop, each run gets a new one. After each run, the package closes the run's Django database
+        connections. The job belongs to this process, so call `spawn` after a fork.
 
         With `schedule`, a new job waits for its first scheduled time. Otherwise, it runs immediately unless it has
         already succeeded.
 
         An exception is logged, and the run is retried with backoff. Only `SystemExit` and `KeyboardInterrupt` in an
-        async function end the program, as in any task. A plain function's own `sys.exit(0)` is a success, except under
-        gevent, where a signal handler may have raised it. After a request to stop, `sys.exit` is an interruption.
+        async function end the program, as in any task. A plain function's own `sys.exit(0)` is a success even in a
+        process with signal handlers, except under gevent. After a request to stop, `sys.exit` is an interruption.
 
         A thread can't be stopped. If its lock is lost, for example in a long outage, the run does not count even if it
         finishes, and is repeated. Call `held.check()` between steps. Five seconds after the loss, the job stops waiting
@@ -216,27 +244,29 @@ class Job:
     def __call__(self, body: Callable[P, Any]) -> Callable[P, Any]:
         """Makes each call of a plain or async function a run of this job. A skipped call returns `None`.
 
-        Without `wait`, a call is also skipped while another caller runs the job, although that run may still fail. It
-        then logs a warning. The function finds its lock with `current_job`.
+        A task queue takes that `None` for a success, even if the run elsewhere has died. So by default, a call with an
+        id waits for that run. A call with a period waits until a dead holder's lease would have ended, and is then
+        skipped with a warning. `wait=True` always waits, and `wait=False` skips at once.
 
-        Braces that name a parameter of the function are filled in the key and in `once_for`, so each tenant of
-        `"invoices/{tenant}"` has a job of its own. All other braces stay, and get one warning if the function has a
-        parameter besides `self` or `cls`. For a hash tag of Redis, use `run` or `spawn`, which never warn.
-
-        A whole set or dict in the key or id logs a warning, because its order can differ between processes.
+        The key and `once_for` are templates over the function's parameters, so each tenant of `"invoices/{tenant}"` has
+        a job of its own. Braces that name no parameter raise `ValueError`, and a whole set or dict raises `TypeError`.
+        The function finds its lock with `current_job`.
         """
         _body.check(body)
         job_for = self._template_for(body)
 
         def run(*args: P.args, **kwargs: P.kwargs) -> object:
             job = job_for(args, kwargs)
-            return job._value(job.run(lambda _: body(*args, **kwargs)))
+            return job._value(job._run(job._decorators_turn(), lambda _: body(*args, **kwargs)))
 
         async def run_async(*args: P.args, **kwargs: P.kwargs) -> object:
             job = job_for(args, kwargs)
-            return job._value(await job.run_async(lambda _: body(*args, **kwargs)))
+            return job._value(await job._run_async(job._decorators_turn(), lambda _: body(*args, **kwargs)))
 
         return functools.wraps(body)(run_async if _body.is_async(body) else run)
+
+    def _decorators_turn(self) -> _Turn:
+        return replace(self._turn, takes_over=self._waiting.decorator_takes_over)
 
     def _template_for(self, body: Callable[..., object]) -> Callable[[tuple[object, ...], dict[str, object]], "Job"]:
         """Returns a function that finds the job for the arguments of a call."""
@@ -244,40 +274,22 @@ class Job:
             signature = _body.signature(body)
         except ValueError:
             # Some built-in functions have no signature.
+            signature = inspect.Signature()
+        templates = (self._key, self._once_for or "")
+        for template in templates:
+            _template.check_job(template, signature.parameters)
+        if not any(_template.names_any(template, signature.parameters) for template in templates):
             return lambda *_: self
-        self._warn_about_braces(body, signature.parameters)
-        if not any(_template.names_any(one, signature.parameters) for one in (self._key, self._once_for or "")):
-            return lambda *_: self
-        formatter = _template.KeyFormatter(body, self._connection.reported_collections)
+        formatter = _template.KeyFormatter()
 
         def job_for(args: tuple[object, ...], kwargs: dict[str, object]) -> Job:
             arguments = _template.arguments(signature, args, kwargs)
             key = text("key", formatter.fill_named(self._key, arguments))
             once_for = self._once_for and text("once_for", formatter.fill_named(self._once_for, arguments))
             settings = self._settings.renamed(key, once_for)
-            may_wait_for_ever = self._turn.may_wait_for_ever
-            return Job(self._connection, key, settings, once_for=once_for, may_wait_for_ever=may_wait_for_ever)
+            return Job(self._connection, key, settings, once_for=once_for, waiting=self._waiting)
 
         return job_for
-
-    def _warn_about_braces(self, body: Callable[..., object], parameters: Collection[str]) -> None:
-        """Calls for different tenants would share one job, and all but the first would be skipped in silence."""
-        templates = (self._key, self._once_for or "")
-        braces = ", ".join(dict.fromkeys(one for each in templates for one in _template.unfilled(each, parameters)))
-        if not braces or not set(parameters) - {"self", "cls"}:
-            return
-        function = getattr(body, "__qualname__", type(body).__qualname__)
-        # A program may decorate its function again for each call.
-        if (function, braces) not in self._connection.reported_braces:
-            self._connection.reported_braces.add((function, braces))
-            logger.warning(
-                "no parameter of %s fills %s in the job %r, so these braces stay, and calls with different arguments "
-                "may count as one job; name a parameter, or build the name yourself and call the job's run or spawn, "
-                "which also keep a hash tag of Redis without this warning",
-                function,
-                braces,
-                self._key,
-            )
 
     def _value(self, outcome: JobOutcome[T]) -> T | None:
         if isinstance(outcome, Ran):

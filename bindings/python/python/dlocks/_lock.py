@@ -80,7 +80,7 @@ class Acquirable(Context[H], Generic[H, G]):
         The key is a template for `str.format` over the function's arguments, such as `"orders/{order.id}"`. Write
         `{{` and `}}` for braces. A generator can't be decorated. If you need the token, use a `with` block.
 
-        A whole set or dict in the key logs a warning, because its order can differ between processes.
+        A whole set or dict in the key raises `TypeError`, because its order can differ between processes.
         """
         _body.check(body)
         if _body.is_generator(body):
@@ -88,7 +88,7 @@ class Acquirable(Context[H], Generic[H, G]):
         signature = _body.signature(body)
         for part in self._parts:
             _template.check(part.key, signature)
-        formatter = _template.KeyFormatter(body, self._connection.reported_collections)
+        formatter = _template.KeyFormatter()
 
         def lock_for(args: tuple[object, ...], kwargs: dict[str, object]) -> Acquirable[H, G]:
             arguments = _template.arguments(signature, args, kwargs)

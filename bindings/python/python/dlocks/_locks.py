@@ -14,7 +14,7 @@ from ._election import Election
 from ._errors import Error
 from ._guard import LockGuard
 from ._info import LockInfo, lock_info
-from ._job import Job
+from ._job import Job, Waiting
 from ._lock import AllLocks, AnyLock, Lock, Settings
 from ._log import logger
 from ._native import JobSettings, LockSettings
@@ -146,7 +146,7 @@ class Locks:
         time_zone: str | None = None,
         once_for: str | None = None,
         attempts: int | None = None,
-        wait: bool = False,
+        wait: bool | None = None,
         wait_at_most: Duration | None = None,
         force: bool = False,
         ttl: Duration | None = None,
@@ -166,7 +166,8 @@ class Locks:
             once_for: The job succeeds once for this id. It remembers its last 32 ids.
             attempts: The maximum number of attempts per period or id, across all machines. Later calls raise
                 `OutOfAttempts`. Every start counts. By default, only `spawn` has a limit, and counts only failures.
-            wait: Waits for a run elsewhere, instead of skipping the job.
+            wait: Waits for a run elsewhere, instead of skipping the job. By default, only a decorated function with an
+                id or a period waits, as `Job.__call__` describes.
             wait_at_most: Like `wait`, but raises `TimedOut` after this time.
             force: Runs the job even if it is done.
             ttl: As for `lock`.
@@ -188,13 +189,15 @@ class Locks:
             optional(text, "time_zone", time_zone),
             optional(text, "once_for", once_for),
             optional(count, "attempts", attempts),
-            flag("wait", wait),
+            optional(flag, "wait", wait) or False,
             flag("force", force),
             flag("max_hold_from_history", max_hold_from_history),
         )
         # Even without `wait`, a call waits behind a run for another id.
         may_wait_for_ever = (wait or once_for is not None) and lock.wait_at_most is None
-        return Job(self._connection, lock.key, settings, once_for=once_for, may_wait_for_ever=may_wait_for_ever)
+        is_wait_open = wait is None and lock.wait_at_most is None
+        waiting = Waiting(may_wait_for_ever, decorator_takes_over=is_wait_open and (has_times or once_for is not None))
+        return Job(self._connection, lock.key, settings, once_for=once_for, waiting=waiting)
 
     def election(
         self, key: str, *, ttl: Duration | None = None, margin: Duration | None = None, max_hold: Duration | None = None

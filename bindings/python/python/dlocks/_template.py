@@ -1,28 +1,24 @@
 """Makes a key from the arguments of a function."""
 
+import dataclasses
 import inspect
 import re
-from collections.abc import Callable, Container, Iterator, Mapping, MappingView
+from collections import deque
+from collections.abc import Container, Iterator, Mapping, MappingView, Set
 from string import Formatter
-
-from ._log import logger
 
 # A doubled brace, or a field of `str.format`. The group is the name at the start of the field.
 _BRACES = re.compile(r"\{\{|\{(\w+)(?:[.\[!:](?:[^{}]|\{[^{}]*\})*)?\}")
 
 
 class KeyFormatter(Formatter):
-    """Fills the templates of one decorated function. `reported` has the functions that already got a warning."""
-
-    def __init__(self, body: Callable[..., object], reported: set[str]) -> None:
-        self._function = f"{getattr(body, '__module__', '')}.{getattr(body, '__qualname__', type(body).__qualname__)}"
-        self._reported = reported
+    """Fills templates, and refuses a value whose text can differ between processes."""
 
     def fill(self, template: str, arguments: Mapping[str, object]) -> str:
         return self.vformat(template, (), arguments)
 
     def fill_named(self, template: str, arguments: Mapping[str, object]) -> str:
-        """Fills only the braces that name an argument. Others are part of the key, as in the hash tag of Redis."""
+        """Fills only the braces that name an argument. A single brace is part of the key."""
         return _BRACES.sub(
             lambda field: self.fill(field[0], arguments) if field[1] in arguments else field[0], template
         )
@@ -35,22 +31,35 @@ class KeyFormatter(Formatter):
                 f"the text of a {type(value).__name__} object differs between processes; "
                 "use one of its attributes in the key, as in {order.id}"
             )
-        if self._function not in self._reported and _has_unstable_order(value):
-            self._reported.add(self._function)
-            logger.warning(
-                "the key or once_for id of %s contains a whole set or dict, whose order can differ between processes, "
-                "so equal arguments may get different locks or jobs; use one item, as in {options[tenant]}, or pass "
-                "a sorted list",
-                self._function,
+        has_own_text = conversion in (None, "s") and _has_own_str(value)
+        if not has_own_text and _has_unstable_order(value):
+            raise TypeError(
+                "the key or once_for id contains a whole set or dict, whose order can differ between processes, so "
+                "equal arguments could get different locks; use one item, as in {options[tenant]}, or pass a sorted "
+                "list; to keep the present key during a rollout, pass str(value)"
             )
         return super().convert_field(value, conversion)
 
 
-def _has_unstable_order(value: object) -> bool:
-    """Also checks the items of a list or tuple, such as `*args`. A subclass with its own `__str__` is trusted."""
-    items = value if isinstance(value, (list, tuple)) else [value]
-    has_own_text = any("__str__" in vars(base) for base in type(value).__mro__[:-1])
-    return not has_own_text and any(isinstance(item, (set, frozenset, dict, MappingView)) for item in items)
+def _has_own_str(value: object) -> bool:
+    return any("__str__" in vars(base) and base.__module__ != "builtins" for base in type(value).__mro__)
+
+
+def _has_unstable_order(value: object, outer: tuple[int, ...] = ()) -> bool:
+    """Also checks what the text of a sequence, such as `*args`, or of a dataclass shows."""
+    if isinstance(value, (Set, Mapping, MappingView)):
+        return True
+    if isinstance(value, (list, tuple, deque)):
+        parts = list(value)
+    elif dataclasses.is_dataclass(value) and not isinstance(value, type):
+        parts = [getattr(value, field.name, None) for field in dataclasses.fields(value) if field.repr]
+    else:
+        return False
+    if id(value) in outer:
+        return False
+    # A `__repr__` of the program's own may leave a part out.
+    text = repr(value)
+    return any(_has_unstable_order(part, (*outer, id(value))) and repr(part) in text for part in parts)
 
 
 def _fields(template: str) -> Iterator[str]:
@@ -82,7 +91,16 @@ def names_any(template: str, parameters: Container[str]) -> bool:
     return any(name in parameters for name in _BRACES.findall(template))
 
 
-def unfilled(template: str, parameters: Container[str]) -> list[str]:
-    """The pairs of braces that `fill_named` leaves in the key."""
+def check_job(template: str, parameters: Container[str]) -> None:
+    """Refuses braces that `fill_named` would leave, because calls for different tenants would share one job.
+
+    `{{` is no escape here. It has been part of such keys, and the same template must never name another job.
+    """
     rest = _BRACES.sub(lambda field: "" if field[1] in parameters else field[0], template)
-    return re.findall(r"\{+[^{}]*\}+", rest)
+    if unfilled := list(dict.fromkeys(re.findall(r"\{+[^{}]*\}+", rest))):
+        raise ValueError(
+            f"no parameter of the function fills {', '.join(unfilled)} in {template!r}, so all calls would count as "
+            "one job; name a parameter, as in {tenant} or {options[tenant]}; to keep literal braces and the present "
+            f"key, write {{tag}} in their place and give the function the parameter tag={unfilled[0]!r}, or call the "
+            "job's run, which fills nothing"
+        )

@@ -5,18 +5,19 @@ no thread-local connection and no context variable from an earlier run.
 """
 
 import asyncio
+import inspect
 import logging
 import os
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, TypeAlias
 
-from . import _body, _deadlock, _django, _threads
+from . import _body, _deadlock, _django, _exit, _threads
 from ._block import Block, looks_successful
 from ._context import Context
 from ._errors import Closed, Deadlock, Error, LeaseLost, LostCause
@@ -25,6 +26,7 @@ from ._hung import HungThreads
 from ._info import Json
 from ._log import logger
 from ._native import Runs, Slot
+from ._returned import ReturnedCoroutines
 from ._waiting import asyncio_dispatcher, is_exiting, wait, wait_async
 
 Work: TypeAlias = Callable[[Held], Any]
@@ -115,6 +117,7 @@ class Worker:
         self._process = os.getpid()
         self._hung = hung
         self._callers: set[int] = set()
+        self._returned = ReturnedCoroutines(runs.ask_to_stop, self._as_caller)
         self._is_working = False
         self._thread: threading.Thread | None = None
         self._task: asyncio.Task[None] | None = None
@@ -189,11 +192,24 @@ class Worker:
         No signal handler runs on this thread, except under gevent.
         """
         try:
-            _body.finished(self._work(held))
+            value = self._work(held)
+            if inspect.iscoroutine(value):
+                value = self._returned.run(held, value)
+            _body.finished(value)
         except SystemExit as error:
             is_own = os.getpid() == self._process and not is_exiting() and not _threads.are_greenlets()
-            if not (is_own and looks_successful(error)) or is_job_stopping(held):
+            if not (is_own and looks_successful(error)) or is_job_stopping(held) or _exit.is_of_help(error):
                 raise
+
+    @contextmanager
+    def _as_caller(self) -> Iterator[None]:
+        """Marks this thread or task as the work, whose own `stop` must not wait for the work."""
+        caller = _deadlock.caller()
+        self._callers.add(caller)
+        try:
+            yield
+        finally:
+            self._callers.discard(caller)
 
     async def _serve_async(self) -> None:
         try:
@@ -214,10 +230,13 @@ class Worker:
         caller = _deadlock.caller()
         self._callers.add(caller)
         held = None
+        own_exit = _exit.OwnExit()
         try:
             async with self._run as held:
                 if held:
-                    await self._await_work(held)
+                    await self._await_work(held, own_exit)
+            if own_exit.error:
+                raise own_exit.error
         except _ENDS_THE_LOOP:
             raise
         except BaseException:
@@ -227,10 +246,14 @@ class Worker:
         finally:
             self._callers.discard(caller)
 
-    async def _await_work(self, held: Held) -> None:
+    async def _await_work(self, held: Held, own_exit: _exit.OwnExit) -> None:
         try:
             with self._around(held):
-                _body.finished(await self._work(held))
+                try:
+                    _body.finished(await self._work(held))
+                except SystemExit:
+                    with nullcontext() if is_job_stopping(held) else own_exit:
+                        raise
         except BaseException as error:
             if self._is_cancelled() or isinstance(error, _ENDS_THE_LOOP):
                 # The run then counts as interrupted, and this process does not start it again.
@@ -261,7 +284,10 @@ class Worker:
 
     def _check_blocking_wait(self) -> None:
         """Refuses a wait for the work that would block the work's own event loop."""
-        if self._task and not self._task.done() and id(self._task.get_loop()) == _deadlock.running_loop():
+        loop = self._task.get_loop() if self._task and not self._task.done() else None
+        if self._thread and self._thread.is_alive():
+            loop = self._returned.used_loop
+        if loop and id(loop) == _deadlock.running_loop():
             raise Deadlock(
                 "this call would block the event loop that does the work; await its twin that ends in _async"
             )
