@@ -27,8 +27,8 @@ impl Cli {
         if !cfg!(feature = "local") {
             command = command.mut_arg("url", |url| url.help("The store; `dlock --help` lists the forms of its URL"));
         }
-        // `run` gets its own copies of the global options, so that its short help can leave some out. `cron` has no
-        // default store.
+        // `run` gets its own copies of the global options, so that its short help can leave some out. `cron` describes
+        // them in its own words.
         let globals: Vec<_> = command.get_arguments().cloned().collect();
         command = command.mut_subcommands(|subcommand| match subcommand.get_name() {
             "run" => help::with_usual_options_first(subcommand.args(&globals)),
@@ -57,17 +57,27 @@ impl Cli {
         cli.store.is_url_on_command_line = matches.value_source("url") == Some(ValueSource::CommandLine);
         Ok(cli)
     }
+
+    /// The values of the options and arguments that take a URL.
+    #[cfg(unix)]
+    pub(crate) fn urls(&self) -> Vec<&str> {
+        let mut urls = Vec::from_iter(self.store.url.as_deref());
+        if let Command::Move(args) = &self.command {
+            urls.extend([&args.old, &args.new].into_iter().filter_map(Option::as_deref));
+        }
+        urls
+    }
 }
 
 /// Options that select the store.
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Store")]
 pub(crate) struct StoreArgs {
-    /// The store, for example redis://host:6379 or local:/path/locks.db [default: a file in your state folder]
+    /// The store, for example redis://host:6379 or local:/path/locks.db; local: alone is your private file on this
+    /// machine
     #[arg(long, global = true, env = "DLOCK_URL", hide_env_values = true, value_name = "URL")]
     pub(crate) url: Option<String>,
-    /// Read the URL from this file, to keep its password out of the command line and CMD's environment [env:
-    /// DLOCK_URL_FILE]
+    /// Read the URL from this file, to keep its password out of CMD's environment [env: DLOCK_URL_FILE]
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) url_file: Option<PathBuf>,
     /// The prefix of all keys: with `billing`, the key `x` is `billing/x` in the store
@@ -179,7 +189,7 @@ pub(crate) enum Command {
         /// Remove only the holder with this fencing token
         #[arg(long)]
         token: Option<u64>,
-        /// Also delete another program's string value that has no expiry
+        /// Also delete another program's value, such as a cache entry or another library's lock
         #[arg(long)]
         force: bool,
     },
@@ -380,10 +390,10 @@ pub(crate) struct RunArgs {
     /// --max-hold [default: 5s]
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     pub(crate) grace: Option<Duration>,
-    /// After CMD has exited, keep the lock for up to this long while the processes that CMD started finish; then they
-    /// get SIGTERM
-    #[arg(long, value_parser = duration, value_name = "DURATION", default_value = "10s")]
-    pub(crate) linger: Duration,
+    /// The processes that CMD leaves running are not work: give them this long, send them SIGTERM, and keep CMD's
+    /// status [default: wait up to 1h after a success, and then fail; otherwise 10s]
+    #[arg(long, value_parser = duration, value_name = "DURATION")]
+    pub(crate) linger: Option<Duration>,
     /// Pass signals on to every process that CMD started, and not only to CMD
     #[arg(long)]
     pub(crate) signal_all: bool,

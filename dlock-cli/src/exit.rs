@@ -12,7 +12,7 @@ pub(crate) const UNAVAILABLE: u8 = 69;
 /// A check failed, jobs waited for each other in a cycle, or `dlock` had an unexpected error.
 pub(crate) const SOFTWARE: u8 = 70;
 pub(crate) const HELD_BY_OTHERS: u8 = 75;
-/// The lock was lost while the command ran.
+/// The lock was lost while the command ran, or `dlock` ended the work at a time limit.
 pub(crate) const LOST: u8 = 76;
 /// A job has used all its `--attempts`, or is paused. Either way, it waits for an operator.
 pub(crate) const OUT_OF_ATTEMPTS: u8 = 77;

@@ -14,7 +14,7 @@ Run a command under a distributed lock, and see who holds which lock
 Usage: dlock [--url URL] [--prefix PREFIX] <COMMAND>
 
 Examples:
-  export DLOCK_URL=redis://locks.internal:6379
+  export DLOCK_URL=redis://locks.internal:6379  or local: for one machine
   dlock run deploy -- ./deploy                  a second caller waits its turn
   dlock run --once-per day report -c ./report   once a day, on any machine
   dlock --prefix shop cron ./crontab            each entry on one replica
@@ -87,16 +87,19 @@ Time limits:
 
 Processes:
   The lock covers CMD and every process that it starts, except daemons that
-  call setsid. dlock keeps the lock until all these processes have ended. If
-  the lock is lost, they get SIGTERM, and SIGKILL after --grace. A nested
-  `dlock run` reuses the locks of the outer one without waiting.
+  call setsid. If the lock is lost, they get SIGTERM, and SIGKILL after
+  --grace. A nested `dlock run` reuses the locks of the outer one.
+
+Background processes:
+  After CMD has succeeded, dlock waits for them for up to an hour. If it must
+  then end them, it exits with 76, and a job waits for `dlock retry`. After a
+  failure or a terminating signal, they get 10s. Start a daemon with setsid -f,
+  and pass --linger 0s to end a tunnel or another helper with CMD.
 
 Other users:
-  As root, use /usr/sbin/runuser -u USER -- sh -c 'COMMAND', and start any
-  daemon with setsid -f. Without runuser, use su -s /bin/sh USER -c 'COMMAND'.
-  But when COMMAND exits normally, its background processes then continue
-  without the lock, so end it with `wait`. The same applies to runuser -c,
-  script, and sudo at a terminal.
+  As root, use /usr/sbin/runuser -u USER -- sh -c 'COMMAND', and --url-file,
+  because that user would inherit DLOCK_URL. Under su -c, the lock covers a
+  background process only while it shares the command's output.
 
 Signals:
   dlock forwards TERM, INT, HUP, QUIT, USR1 and USR2 to CMD. If a terminating
@@ -125,7 +128,7 @@ Exit status:
   69     the store is down, or can't serve requests now
   70     a check failed, commands deadlocked, or an unexpected error occurred
   75     others hold the lock (`run` returns --skip-code instead)
-  76     the lock was lost while CMD ran, or the ticket is no longer valid
+  76     the lock or the ticket was lost, or the work reached a time limit
   77     the job has no --attempts left, or a job with --once-for is paused
   78     the store is not set up: its URL, credentials, permissions or table
   126    CMD can't be executed

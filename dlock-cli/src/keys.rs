@@ -29,12 +29,28 @@ pub(crate) fn refuse_ticket(key: &str) -> Result<(), Failure> {
     Err(Failure::new(USAGE, message))
 }
 
+/// A script that locks `$0`, as in flock's manual, would get another lock for each way of starting it.
+fn refuse_relative_path(key: &str) -> Result<(), Failure> {
+    if !key.starts_with("./") && !key.starts_with("../") {
+        return Ok(());
+    }
+    let name = key.rsplit('/').find(|part| !["", ".", ".."].contains(part)).unwrap_or("report");
+    let message = format!(
+        "the key {key:?} is a relative path, but dlock locks a name and not a file, so another path to that file \
+         would be another lock; use a fixed name, such as {name:?}, in all callers"
+    );
+    Err(Failure::new(USAGE, message))
+}
+
 /// `is_list` says whether the user has asked for several keys.
 pub(crate) fn check(keys: &[String], is_list: bool) -> Result<(), Failure> {
     if keys.len() > MOST_KEYS {
         return Err(Failure::new(USAGE, format!("{} keys are too many; name at most {MOST_KEYS}", keys.len())));
     }
-    keys.iter().try_for_each(|key| refuse_ticket(key))?;
+    for key in keys {
+        refuse_ticket(key)?;
+        refuse_relative_path(key)?;
+    }
     if let [only] = keys
         && is_list
         && only.contains([',', ' ', '*', '{'])

@@ -8,6 +8,8 @@
 //! ```
 
 mod cli;
+#[cfg(unix)]
+mod command_line;
 mod commands;
 mod context;
 #[cfg(unix)]
@@ -36,13 +38,15 @@ use std::process::ExitCode;
 /// command, so any code before this call runs several times.
 pub fn main(registry: Registry) -> ExitCode {
     #[cfg(unix)]
-    if let Some(code) = supervisor::run_internal() {
+    if let Some(code) = supervisor::run_internal(&registry) {
         return code;
     }
     let mut cli = match cli::Cli::read(&registry) {
         Ok(cli) => cli,
         Err(error) => return usage::report(error),
     };
+    #[cfg(unix)]
+    command_line::hide_secrets(&registry, &cli.urls());
     cli.store.context.registry = registry;
     let runtime = match tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build() {
         Ok(runtime) => runtime,

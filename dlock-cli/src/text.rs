@@ -5,6 +5,9 @@ use dlocks::{HolderInfo, LockInfo};
 use std::io::{self, Write};
 use std::time::{Duration, SystemTime};
 
+pub(crate) const KEPT_BY_COMMAND: &str = "its dlock has died, but a process of the command still has the file open; end \
+                                          that process, or run `dlock break` if it is only a daemon";
+
 /// Formats a duration. Longer durations are rounded more coarsely.
 pub(crate) fn duration(duration: Duration) -> String {
     let rounded = match duration.as_millis() {
@@ -84,8 +87,16 @@ pub(crate) fn holder(holder: &HolderInfo) -> String {
     let name = holder_name(holder);
     let since = holder.since.and_then(|since| SystemTime::now().duration_since(since).ok());
     let since = since.map_or_else(String::new, |held| format!(" for {}", rounded(held)));
-    let remaining = holder.remaining.map_or_else(String::new, |left| format!(", lease ends in {}", rounded(left)));
-    format!("{name}{since}{remaining}")
+    let end = end_of_hold(holder).map_or_else(String::new, |end| format!(", {end}"));
+    format!("{name}{since}{end}")
+}
+
+/// Says when a holder loses its lock, unless it renews the lease.
+pub(crate) fn end_of_hold(holder: &HolderInfo) -> Option<String> {
+    if holder.is_kept_by_command {
+        return Some(KEPT_BY_COMMAND.to_owned());
+    }
+    holder.remaining.map(|left| format!("lease ends in {}", rounded(left)))
 }
 
 /// Formats a list of a lock's holders, followed by the number of waiters.

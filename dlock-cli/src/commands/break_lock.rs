@@ -3,7 +3,7 @@
 use crate::cli::StoreArgs;
 use crate::exit::{Failure, HELD_BY_OTHERS, USAGE};
 use crate::{store, text};
-use dlocks::{FencingToken, HolderId, LockInfo};
+use dlocks::{FencingToken, HolderId, HolderInfo, LockInfo};
 use std::process::ExitCode;
 
 pub(crate) async fn break_lock(
@@ -16,11 +16,11 @@ pub(crate) async fn break_lock(
     let locks = store::connect_existing(store, crate::exit::print_message).await?;
     let info = locks.inspect(key).await?;
     let id = choose(&info, holder, token.map(FencingToken))?;
-    let is_waiter = info.waiters.iter().flatten().any(|waiter| waiter.id == id);
-    if !force
-        && !is_waiter
-        && let Some(message) = text::foreign_data(&info)
-    {
+    if !force && locks.capabilities().shows.label && may_be_foreign(&info, &id) {
+        let message = format!(
+            "the key {key:?} has another program's value, which may be data, such as a cache entry, and not a lock; \
+             check the key and the prefix, and add --force to delete that value"
+        );
         return Err(Failure::new(USAGE, message));
     }
     let name = text::printable(id.as_str());
@@ -31,11 +31,28 @@ pub(crate) async fn break_lock(
         ));
     }
     text::print(&match info.holders.iter().find(|holder| holder.id == id) {
-        Some(holder) if holder.is_foreign_data => format!("deleted another program's value under the key {key:?}\n"),
+        Some(holder) if is_foreign(holder) => format!("deleted another program's value under the key {key:?}\n"),
         Some(holder) => format!("took {key:?} from {}\n", text::holder_name(holder)),
         None => format!("removed {name} from the queue of {key:?}; this waiter may join the end of the queue again\n"),
     })?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Each dlock client stores a label.
+fn is_foreign(holder: &HolderInfo) -> bool {
+    holder.label.is_none() && !holder.has_left
+}
+
+/// Whether removing this id may delete what another program has stored.
+fn may_be_foreign(info: &LockInfo, id: &HolderId) -> bool {
+    if let Some(waiter) = info.waiters.iter().flatten().find(|waiter| waiter.id == *id) {
+        return waiter.label.is_none();
+    }
+    match info.holders.iter().find(|holder| holder.id == *id) {
+        Some(holder) => is_foreign(holder),
+        // Redis also takes the value itself for an id.
+        None => info.holders.iter().any(is_foreign),
+    }
 }
 
 /// Returns the id of the holder or waiter to remove.

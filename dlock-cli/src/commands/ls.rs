@@ -21,6 +21,9 @@ pub(crate) async fn ls(store: &StoreArgs, prefix: &str, json: bool) -> Result<Ex
     if !found.is_empty() || unreadable.is_empty() {
         text::print(&text)?;
     }
+    for info in found.iter().filter(|info| !json && info.holders.iter().any(|holder| holder.is_kept_by_command)) {
+        print_message(&format!("{:?} stays held: {}", info.key.as_str(), text::KEPT_BY_COMMAND));
+    }
     Ok(report_unreadable(unreadable))
 }
 

@@ -30,7 +30,7 @@ fn as_text(info: &LockInfo) -> String {
             holder.is_ticket().then(|| "kept for a ticket".to_owned()),
             holder.mode.map(|mode| mode.to_string()),
             holder.since.map(|_| format!("since {}", text::ago(holder.since))),
-            holder.remaining.map(|left| format!("lease ends in {}", text::rounded(left))),
+            text::end_of_hold(holder),
         ];
         let token = holder.token.map_or_else(String::new, |token| format!(", token {token}"));
         let label = holder.label.as_deref().unwrap_or_else(|| text::why_unlabelled(holder));

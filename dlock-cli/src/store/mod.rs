@@ -5,32 +5,21 @@ mod url;
 pub(crate) use url::{given_url, has_url_option, known_url, read_ahead, url};
 
 use crate::cli::StoreArgs;
-use crate::exit::{Failure, print_message};
+use crate::exit::Failure;
 use crate::messages;
 use dlocks::__private::{Retry, Risk, Verdict};
 use dlocks::backend::{PathKind, locked};
 use dlocks::{Clock, Config, Locks, Moment, StoreUrl};
 use futures_util::future::join_all;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
-
-pub(crate) const PRIVATE: &str =
-    "no --url, --url-file or DLOCK_URL is given, so these are only the locks of this user on this machine";
 
 /// How long a command that is otherwise done waits to learn whether its URL is out of date.
 const MOVE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Connects for a command that takes a lock. Says which store that is, if the user has named none.
+/// Connects for a command that takes a lock.
 pub(crate) async fn connect(store: &StoreArgs, label: Option<String>) -> Result<Locks, Failure> {
-    let url = url(store)?;
-    if given_url(store)?.is_none() {
-        url::create_default_folder()?;
-        print_message(&format!(
-            "no --url, --url-file or DLOCK_URL: this lock only excludes processes of this user on this machine \
-             ({url}); name the store to silence this notice"
-        ));
-    }
-    let mut config = config(url, store);
+    let mut config = config(url(store)?, store);
     config.label = label.inspect(|label| drop(store.context.label.set(label.clone())));
     connect_with(store, &config, messages::queue).await
 }
@@ -59,8 +48,8 @@ fn awaits_first_lock(url: &StoreUrl, failure: &Failure) -> bool {
 #[cfg(feature = "exporter")]
 pub(crate) async fn connect_to_watch(store: &StoreArgs) -> Result<Locks, Failure> {
     let url = url(store)?;
-    // The private file may also lack its folder until the first job runs.
-    let is_unused = given_url(store)?.is_none() && lacks_its_file(store)?;
+    // The default file may also lack its folder until the first job runs.
+    let is_unused = url.path().is_empty() && lacks_its_file(store)?;
     let mut config = config(url.read_only(), store);
     match connect_with(store, &config, messages::queue).await {
         Err(failure) if failure.is_outage() || is_unused || awaits_first_lock(&url, &failure) => {
@@ -81,9 +70,6 @@ pub(crate) async fn connect_existing(store: &StoreArgs, note: fn(&str)) -> Resul
 
 /// Connects once and without warnings, for a command that examines the store itself.
 pub(crate) async fn connect_to(url: StoreUrl, store: &StoreArgs, label: Option<String>) -> Result<Locks, Failure> {
-    if given_url(store)?.is_none() {
-        url::create_default_folder()?;
-    }
     let mut config = config(url, store);
     config.label = label;
     Ok(open(store, &config).await?)
@@ -92,25 +78,30 @@ pub(crate) async fn connect_to(url: StoreUrl, store: &StoreArgs, label: Option<S
 /// A script may ask before the first run has made the lock file, and must then find an empty store.
 pub(crate) fn existing_url(store: &StoreArgs, note: fn(&str)) -> Result<StoreUrl, Failure> {
     let url = url(store)?;
-    let is_missing = lacks_its_file(store)?;
-    if given_url(store)?.is_none() {
-        note(&format!("{PRIVATE} ({url})"));
-    } else if is_missing {
-        note(&format!("the lock file {} does not exist, so it has no locks; check its name", url.path()));
-    }
-    Ok(if is_missing { "memory:".parse()? } else { url })
+    let Some(file) = missing_file(&url)? else { return Ok(url) };
+    note(&format!("the lock file {} does not exist, so it has no locks; check its name", file.display()));
+    Ok("memory:".parse()?)
 }
 
-/// Whether the store is a file that does not exist yet. A missing folder in the user's URL is a mistake, which
-/// connecting reports.
+/// Whether the store is a file that does not exist yet.
 pub(crate) fn lacks_its_file(store: &StoreArgs) -> Result<bool, Failure> {
-    let url = url(store)?;
-    let file = Path::new(url.path());
-    let has_folder = || file.parent().is_some_and(|folder| folder.is_dir() || folder == Path::new(""));
-    Ok(url.path_kind() == Some(PathKind::File)
-        && url.hosts().is_empty()
-        && matches!(file.try_exists(), Ok(false))
-        && (given_url(store)?.is_none() || has_folder()))
+    Ok(missing_file(&url(store)?)?.is_some())
+}
+
+/// A missing folder in the user's URL is a mistake, which connecting reports.
+fn missing_file(url: &StoreUrl) -> Result<Option<PathBuf>, Failure> {
+    if url.path_kind() != Some(PathKind::File) || !url.hosts().is_empty() {
+        return Ok(None);
+    }
+    let is_missing = |file: &Path| matches!(file.try_exists(), Ok(false));
+    #[cfg(feature = "local")]
+    if url.scheme() == "local" && url.path().is_empty() {
+        let file = dlocks::local::default_file()?;
+        return Ok(is_missing(&file).then_some(file));
+    }
+    let file = PathBuf::from(url.path());
+    let has_folder = file.parent().is_some_and(|folder| folder.is_dir() || folder == Path::new(""));
+    Ok((has_folder && is_missing(&file)).then_some(file))
 }
 
 pub(crate) fn config(url: StoreUrl, store: &StoreArgs) -> Config {

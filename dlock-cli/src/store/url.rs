@@ -35,8 +35,16 @@ pub(crate) fn known_url() -> Option<StoreUrl> {
     GIVEN.get()?.clone().ok()?
 }
 
+/// There is no default, because two machines that have lost their URL would each run the job under a lock of their own.
 pub(crate) fn url(store: &StoreArgs) -> Result<StoreUrl, Failure> {
-    given_url(store)?.map_or_else(|| default_url(store), Ok)
+    given_url(store)?.ok_or_else(|| {
+        let mut message =
+            "no store is given; set DLOCK_URL, --url or --url-file to the store that all machines share".to_owned();
+        if cfg!(feature = "local") {
+            message += ", or write DLOCK_URL=local: for locks among this user's processes on this machine";
+        }
+        Failure::new(CONFIG, message)
+    })
 }
 
 /// The URL that the user gave, if any. The first call prints the warnings about it.
@@ -94,64 +102,4 @@ fn read_url(store: &StoreArgs) -> dlocks::Result<Option<StoreUrl>> {
             Ok(Some(url))
         }
     }
-}
-
-#[cfg(feature = "local")]
-fn default_folder() -> Result<std::path::PathBuf, Failure> {
-    use std::path::PathBuf;
-    let absolute = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
-    let Some(state) = absolute("XDG_STATE_HOME").or_else(|| Some(absolute("HOME")?.join(".local/state"))) else {
-        return Err(Failure::new(CONFIG, "no store is given, and HOME is not set; set DLOCK_URL or --url"));
-    };
-    Ok(state.join("dlock"))
-}
-
-pub(super) fn create_default_folder() -> Result<(), Failure> {
-    #[cfg(feature = "local")]
-    {
-        let folder = default_folder()?;
-        make_private(&folder).map_err(|error| {
-            let message =
-                format!("can't make the private folder {}: {error}; set DLOCK_URL or --url", folder.display());
-            Failure::new(CONFIG, message)
-        })?;
-    }
-    Ok(())
-}
-
-#[cfg(feature = "local")]
-fn default_url(store: &StoreArgs) -> Result<StoreUrl, Failure> {
-    let folder = default_folder()?;
-    // No command may trust a folder that another user controls.
-    if folder.exists() {
-        create_default_folder()?;
-    }
-    let path = folder.join("locks.db");
-    let Some(path) = path.to_str() else {
-        let message = format!("the name of the folder {} is not UTF-8; set DLOCK_URL or --url", folder.display());
-        return Err(Failure::new(CONFIG, message));
-    };
-    let escaped = path.replace('%', "%25").replace('?', "%3F").replace('#', "%23");
-    Ok(store.context.registry.parse(&format!("local:{escaped}"))?)
-}
-
-/// Makes a folder private to this user, because anyone who can read a lock file can block all locks in it.
-#[cfg(feature = "local")]
-fn make_private(folder: &std::path::Path) -> std::io::Result<()> {
-    use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-    let found = std::fs::metadata(folder)?;
-    let user = rustix::process::geteuid().as_raw();
-    if found.uid() != user {
-        return Err(std::io::Error::other(format!("it belongs to user {}, and this is user {user}", found.uid())));
-    }
-    if found.mode() & 0o077 != 0 {
-        std::fs::set_permissions(folder, std::fs::Permissions::from_mode(0o700))?;
-    }
-    Ok(())
-}
-
-#[cfg(not(feature = "local"))]
-fn default_url(_: &StoreArgs) -> Result<StoreUrl, Failure> {
-    Err(Failure::new(CONFIG, "no store is given; set DLOCK_URL or --url (this build has no local store)"))
 }

@@ -1,8 +1,10 @@
-//! [`Escaped`]: warns about the processes that a wrapper's command has left running without the lock.
+//! [`Escaped`]: the processes that a wrapper's command has left running, which are no longer part of the job.
 //!
-//! `dlock` can't know whether such a process is a daemon or unfinished work. The guesses here affect only the warning.
+//! `dlock` can't know whether such a process is a daemon or unfinished work, so it never signals one. The guesses here
+//! decide only whether it keeps the lock for some time, and whether it warns.
 
 use super::job::listed;
+use super::open_files::{FileId, is_filter, outputs, was_started_by_nohup};
 use super::process::{Process, children};
 use rustix::process::{Pid, Signal, getpid};
 use std::time::Duration;
@@ -11,25 +13,24 @@ use tokio::time::{Instant, sleep};
 /// How long a process has to exit, or to show that it is a daemon. In `nohup server &`, the shell may exit before
 /// `nohup` has even started.
 const SETTLING_TIME: Duration = Duration::from_millis(300);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The sessions that have left a job, and still had processes when the job ended.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Escaped {
     pub(super) leaders: Vec<Pid>,
+    /// Where the command and its wrappers write.
+    pub(super) outputs: Vec<FileId>,
 }
 
 impl Escaped {
     /// Takes up to [`SETTLING_TIME`], so the release of the lock must not wait for it.
     pub(crate) async fn warning(&self) -> Option<String> {
-        if self.leaders.is_empty() {
-            return None;
-        }
         let end = Instant::now() + SETTLING_TIME;
         loop {
             // Read the clock first. If this process is delayed, an earlier list may name processes that have settled.
             let is_over = Instant::now() >= end;
-            let names = listed(&self.workers())?;
+            let names = names(&self.workers())?;
             if is_over {
                 return Some(format!(
                     "warning: su or a similar wrapper left these processes running without the lock: {names}; if \
@@ -41,31 +42,46 @@ impl Escaped {
         }
     }
 
-    /// Names the processes that look like unfinished work. `dlock` adopted them when their supervisor exited.
-    fn workers(&self) -> Vec<String> {
-        let mut names = Vec::new();
-        let mut unvisited = living_children(getpid());
+    /// Names the workers for which the lock stays held. Node.js and gunicorn undo `nohup`, so only their redirected
+    /// output shows that they are daemons.
+    pub(super) fn awaited(&self) -> Option<String> {
+        let mut workers = self.workers();
+        workers.retain(|worker| self.shares_output(worker));
+        names(&workers)
+    }
+
+    fn shares_output(&self, process: &Process) -> bool {
+        outputs(process.pid).iter().any(|output| self.outputs.contains(output))
+    }
+
+    /// The processes that look like unfinished work. `dlock` adopted them when their supervisor exited.
+    fn workers(&self) -> Vec<Process> {
+        let mut workers = Vec::new();
+        let mut unvisited = if self.leaders.is_empty() { Vec::new() } else { living_children(getpid()) };
         while let Some(process) = unvisited.pop() {
             let children = living_children(process.pid);
             // In `cd /app && nohup server &`, a subshell stays only to wait for the daemon.
-            let has_only_daemons = !children.is_empty() && children.iter().all(|child| self.is_detached(child));
+            let has_only_daemons = || !children.is_empty() && children.iter().all(|child| self.is_detached(child));
             // Servers handle SIGHUP. So do filters such as `xz` and `sort`, but only to clean up before they exit.
-            let is_server = || process.handles(Signal::HUP) && !process.is_filter();
-            // Killing the watchdog `(sleep 45; kill $$) &` leaves its `sleep`, after which nothing happens. A `sleep`
-            // that still has its parent is a pause in that parent's work.
-            let is_idle = process.name == "sleep" && process.is_child_of(getpid()) && children.is_empty();
-            if !self.is_detached(&process) && !has_only_daemons && !is_idle && !is_server() {
-                names.push(process.to_string());
+            let is_server = || process.handles(Signal::HUP) && !is_filter(process.pid);
+            if !self.is_detached(&process) && !has_only_daemons() && !process.is_idle_orphan() && !is_server() {
+                workers.push(process);
             }
             unvisited.extend(children);
         }
-        names
+        workers
     }
 
     /// Whether the process is in none of the sessions, as after `setsid`, or runs under `nohup`.
     fn is_detached(&self, process: &Process) -> bool {
-        process.ignores(Signal::HUP) || self.leaders.iter().all(|leader| leader.as_raw_pid() != process.session)
+        process.ignores(Signal::HUP)
+            || self.leaders.iter().all(|leader| leader.as_raw_pid() != process.session)
+            || (was_started_by_nohup(process.pid) && !self.shares_output(process))
     }
+}
+
+fn names(processes: &[Process]) -> Option<String> {
+    listed(&processes.iter().map(Process::to_string).collect::<Vec<_>>())
 }
 
 fn living_children(parent: Pid) -> Vec<Process> {

@@ -1,13 +1,18 @@
 //! [`Leash`]: keeps a supervised command within its leases and its time limit, for `dlock run` and `dlock cron`.
 
+use super::escaped::POLL_INTERVAL;
 use super::parent::Event;
-use super::{Leases, Settings, SupervisedCommand};
+use super::{Leases, QUIET_TIME, Settings, SupervisedCommand};
+use crate::text;
 use dlocks::{LostCause, Moment};
 use std::io;
 use std::time::Duration;
 
 /// The pause before `dlock` kills the job again. A process may have forked during the last attempt.
 const KILL_PAUSE: Duration = Duration::from_millis(10);
+
+/// The longest pause between two looks for the workers that a wrapper has left behind.
+const LONGEST_POLL: Duration = Duration::from_millis(250);
 
 /// Passes renewals and the loss of a lock on to the supervisor. The caller passes signals on.
 pub(crate) struct Leash {
@@ -20,6 +25,7 @@ pub(crate) struct Leash {
     /// Why and when `dlock` has told the supervisor to end the job.
     stopped: Option<(Stop, Moment)>,
     killed_at: Option<Moment>,
+    exited_at: Moment,
 }
 
 #[derive(Clone, Copy)]
@@ -54,7 +60,16 @@ pub(crate) enum Termination {
 impl Leash {
     /// The command was started with `settings` and the deadline `valid_until`.
     pub(crate) fn new(command: SupervisedCommand, leases: Leases, settings: Settings, valid_until: Moment) -> Self {
-        Self { command, leases, settings, valid_until, timeout_at: Moment::MAX, stopped: None, killed_at: None }
+        Self {
+            command,
+            leases,
+            settings,
+            valid_until,
+            timeout_at: Moment::MAX,
+            stopped: None,
+            killed_at: None,
+            exited_at: Moment::MIN,
+        }
     }
 
     /// After this time, the job gets SIGTERM, and SIGKILL after the grace period. It keeps its locks until it has
@@ -81,7 +96,10 @@ impl Leash {
                 biased;
                 event = self.command.next_event() => match event? {
                     Event::Ready => self.command.proceed().await?,
-                    Event::Exited(status) => return Ok(Step::Exited(status)),
+                    Event::Exited(status) => {
+                        self.exited_at = clock.now();
+                        return Ok(Step::Exited(status));
+                    }
                     Event::Lingering(names) => return Ok(Step::Lingering(names)),
                     last => return Ok(Step::Ended(self.termination(&last))),
                 },
@@ -98,6 +116,43 @@ impl Leash {
                 output = &mut caller => return Ok(Step::Caller(output)),
             }
         }
+    }
+
+    /// After the job has ended, waits for the workers that a wrapper has left behind, until `linger` after the
+    /// command's exit. A time limit ends only this wait, because they may be daemons. `say` gets at most one message.
+    /// Cancel-safe.
+    pub(crate) async fn wait_for_escaped(
+        &mut self,
+        linger: Duration,
+        say: impl Fn(&str) + Send,
+    ) -> Result<(), LostCause> {
+        self.command.leave_foreground();
+        let clock = &self.leases.clock;
+        let end = (self.exited_at + linger).min(self.timeout_at).min(self.leases.limit - self.settings.time_to_end());
+        let started = clock.now();
+        let mut workers = self.command.escaped.awaited();
+        let mut has_named_them = false;
+        while let Some(names) = &workers
+            && clock.now() < end
+        {
+            let waited = clock.now().since(started);
+            if waited >= QUIET_TIME && !std::mem::replace(&mut has_named_them, true) {
+                say(&format!(
+                    "keeping the lock for up to {} while these processes run, which su or a similar wrapper has left \
+                     behind: {names}; start a daemon with `setsid -f`",
+                    text::rounded(end.since(self.exited_at))
+                ));
+            }
+            let next_look = clock.now() + (waited / 10).clamp(POLL_INTERVAL, LONGEST_POLL);
+            tokio::select! {
+                biased;
+                cause = self.leases.lost() => return Err(cause),
+                () = clock.sleep_until(next_look.min(end)) => {}
+            }
+            // One look can miss a process whose parent is just exiting.
+            workers = self.command.escaped.awaited().or_else(|| self.command.escaped.awaited());
+        }
+        Ok(())
     }
 
     /// When `dlock` kills the job directly, because the supervisor may be suspended.

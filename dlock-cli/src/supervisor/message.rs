@@ -1,5 +1,7 @@
 //! The messages between `dlock` and its supervisor.
 
+use super::Escaped;
+use super::open_files::FileId;
 use rustix::process::{Pid, Signal};
 use std::time::Duration;
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, Lines};
@@ -32,8 +34,8 @@ pub(super) enum Report {
     Starting(Pid),
     /// The leaders of the wrappers' sessions that are in the job. `dlock` needs them to kill the job itself.
     Sessions(Vec<Pid>),
-    /// The leaders of the wrappers' sessions that have left the job, and still have processes at its end.
-    Escaped(Vec<Pid>),
+    /// The wrappers' sessions that have left the job, and still have processes at its end.
+    Escaped(Escaped),
     /// A message for the user.
     Notice(String),
     /// The supervisor itself has received a termination signal, as when systemd signals every process of a service.
@@ -44,6 +46,8 @@ pub(super) enum Report {
     Lingering(String),
     /// The supervisor has sent SIGTERM to processes that the command left running.
     EndingLeftovers,
+    /// The background work of a command that has succeeded has used up its time.
+    WorkUnfinished,
     /// The whole job has ended, and the command had this status.
     Ended(u8),
     /// The command could not be executed, for example because it does not exist. `dlock` exits with this status.
@@ -92,12 +96,16 @@ impl Report {
         let line = match self {
             Report::Starting(pid) => format!("starting {pid}\n"),
             Report::Sessions(leaders) => format!("sessions {}\n", words(leaders)),
-            Report::Escaped(leaders) => format!("escaped {}\n", words(leaders)),
+            Report::Escaped(Escaped { leaders, outputs }) => {
+                let outputs: Vec<_> = outputs.iter().map(FileId::to_string).collect();
+                format!("escaped {} {}\n", words(leaders), outputs.join(" "))
+            }
             Report::Notice(text) => format!("notice {}\n", crate::text::printable(text)),
             Report::Signalled => "signalled \n".to_owned(),
             Report::Exited(status) => format!("exited {status}\n"),
             Report::Lingering(names) => format!("lingering {}\n", crate::text::printable(names)),
             Report::EndingLeftovers => "leftovers \n".to_owned(),
+            Report::WorkUnfinished => "unfinished \n".to_owned(),
             Report::Ended(status) => format!("ended {status}\n"),
             Report::NotExecuted(status) => format!("not-executed {status}\n"),
             Report::Terminated => "terminated \n".to_owned(),
@@ -118,12 +126,16 @@ impl Report {
         match line.split_once(' ')? {
             ("starting", pid) => Pid::from_raw(pid.parse().ok()?).map(Report::Starting),
             ("sessions", leaders) => Some(Report::Sessions(pids(leaders))),
-            ("escaped", leaders) => Some(Report::Escaped(pids(leaders))),
+            ("escaped", words) => {
+                let outputs = words.split(' ').filter_map(FileId::parse).collect();
+                Some(Report::Escaped(Escaped { leaders: pids(words), outputs }))
+            }
             ("notice", text) => Some(Report::Notice(text.to_owned())),
             ("signalled", _) => Some(Report::Signalled),
             ("exited", status) => status.parse().ok().map(Report::Exited),
             ("lingering", names) => Some(Report::Lingering(names.to_owned())),
             ("leftovers", _) => Some(Report::EndingLeftovers),
+            ("unfinished", _) => Some(Report::WorkUnfinished),
             ("ended", status) => status.parse().ok().map(Report::Ended),
             ("not-executed", status) => status.parse().ok().map(Report::NotExecuted),
             _ => Some(Report::Terminated),
@@ -155,12 +167,16 @@ mod tests {
             Report::Starting(Pid::from_raw(42).unwrap()),
             Report::Sessions(Vec::new()),
             Report::Sessions([7, 42].into_iter().filter_map(Pid::from_raw).collect()),
-            Report::Escaped(vec![Pid::from_raw(7).unwrap()]),
+            Report::Escaped(Escaped {
+                leaders: vec![Pid::from_raw(7).unwrap()],
+                outputs: vec![FileId::parse("8:9").unwrap()],
+            }),
             Report::Notice("two words".to_owned()),
             Report::Signalled,
             Report::Exited(1),
             Report::Lingering("\"sleep\" (pid 7), pid 8".to_owned()),
             Report::EndingLeftovers,
+            Report::WorkUnfinished,
             Report::Ended(143),
             Report::NotExecuted(127),
             Report::Terminated,

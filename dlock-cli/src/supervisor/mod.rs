@@ -24,8 +24,10 @@ mod job;
 mod launcher;
 mod leases;
 mod leash;
+mod linger;
 mod membership;
 mod message;
+mod open_files;
 mod parent;
 mod process;
 mod reaper;
@@ -38,12 +40,14 @@ mod wrapper;
 pub(crate) use escaped::Escaped;
 pub(crate) use leases::{Leases, why_lost};
 pub(crate) use leash::{Leash, Step, Termination};
+pub(crate) use linger::Linger;
 pub(crate) use membership::{Purpose, is_in_job_of};
 pub(crate) use parent::{Output, SupervisedCommand};
 pub(crate) use reaper::reap_orphans;
 pub(crate) use terminal::has_terminal;
 
 use clap::{Args, Parser};
+use dlocks::Registry;
 use std::ffi::OsString;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -75,9 +79,11 @@ enum Internal {
 }
 
 /// Runs this process as a supervisor, launcher or witness, if its arguments ask for that.
-pub(crate) fn run_internal() -> Option<ExitCode> {
+pub(crate) fn run_internal(registry: &Registry) -> Option<ExitCode> {
     std::env::args_os().nth(1).filter(|first| first.as_encoded_bytes().starts_with(b"__"))?;
-    Some(match Internal::try_parse().ok()? {
+    let internal = Internal::try_parse().ok()?;
+    crate::command_line::hide_secrets(registry, &[]);
+    Some(match internal {
         Internal::Supervisor { settings, own_group, command } => child::supervise(settings, own_group, &command),
         Internal::Launcher { command } => launcher::launch(&command),
         Internal::Witness => witness::run(),
@@ -94,13 +100,15 @@ pub(crate) struct Settings {
     #[arg(long, value_parser = milliseconds)]
     pub(crate) margin: Duration,
     /// How long the rest of the job may run after the command has exited.
-    #[arg(long, value_parser = milliseconds)]
-    pub(crate) linger: Duration,
+    #[command(flatten)]
+    pub(crate) linger: Linger,
     /// Whether a signal to `dlock` goes to the whole job, and not only to the command.
     #[arg(long)]
     pub(crate) signal_all: bool,
 }
 
+/// A process that ends this soon after the command is worth no message, such as `gzip` in `tee >(gzip >log.gz)`.
+const QUIET_TIME: Duration = Duration::from_secs(2);
 /// The default for `--grace`, unless the hold is short.
 const DEFAULT_GRACE: Duration = Duration::from_secs(5);
 /// How long before the lease's deadline the job gets SIGKILL, unless the hold is short. Timers fire late, and a process
@@ -111,16 +119,22 @@ impl Settings {
     /// The defaults for a hold that is safe for at most `longest` at a time, because of its TTL or its limit.
     pub(crate) fn for_hold_of(longest: Duration) -> Self {
         let grace = DEFAULT_GRACE.min(longest / 3);
-        Self { grace, margin: KILL_MARGIN.min(longest / 20), linger: Duration::ZERO, signal_all: false }
+        Self { grace, margin: KILL_MARGIN.min(longest / 20), linger: Linger::usual(), signal_all: false }
     }
 
     /// How much of its lease a command needs at its start, so that the supervisor does not terminate it at once.
     fn time_to_start(self) -> Duration {
-        self.grace.max(self.margin).mul_f64(1.7)
+        self.time_to_end().mul_f64(1.7)
+    }
+
+    /// How long before the lease's deadline the job gets its first signal.
+    pub(crate) fn time_to_end(self) -> Duration {
+        self.grace.max(self.margin)
     }
 
     fn arguments(self) -> Vec<String> {
-        let times = [("grace", self.grace), ("margin", self.margin), ("linger", self.linger)];
+        let Linger { for_work, short } = self.linger;
+        let times = [("grace", self.grace), ("margin", self.margin), ("for-work", for_work), ("short", short)];
         let times =
             times.map(|(name, time)| format!("--{name}={}", u64::try_from(time.as_millis()).unwrap_or(u64::MAX)));
         times.into_iter().chain(self.signal_all.then(|| "--signal-all".to_owned())).collect()

@@ -70,6 +70,8 @@ pub(crate) struct SupervisedCommand {
     has_reported_other_user: bool,
     /// Whether the supervisor has ended processes that the command left running.
     pub(crate) has_ended_leftovers: bool,
+    /// Whether these were background work that has used up its time.
+    pub(crate) has_unfinished_work: bool,
     pub(crate) escaped: Escaped,
 }
 
@@ -181,6 +183,7 @@ impl SupervisedCommand {
             has_killed: false,
             has_reported_other_user: false,
             has_ended_leftovers: false,
+            has_unfinished_work: false,
             escaped: Escaped::default(),
         }
     }
@@ -202,6 +205,11 @@ impl SupervisedCommand {
     /// Whether a termination signal has reached an unattended command's supervisor. The job has then got one too.
     pub(crate) fn was_signalled_directly(&self) -> bool {
         self.was_signalled_directly
+    }
+
+    /// Gives the terminal back to the caller, so that Ctrl-C reaches `dlock` after the job has ended.
+    pub(super) fn leave_foreground(&mut self) {
+        self.foreground = None;
     }
 
     fn own_group(&self) -> Option<Pid> {
@@ -270,9 +278,10 @@ impl SupervisedCommand {
                 }
                 Some(Report::Sessions(leaders)) if self.has_killed => self.sessions.extend(leaders),
                 Some(Report::Sessions(leaders)) => self.sessions = leaders,
-                Some(Report::Escaped(leaders)) => self.escaped = Escaped { leaders },
+                Some(Report::Escaped(escaped)) => self.escaped = escaped,
                 Some(Report::Notice(text)) => messages::queue(&text),
                 Some(Report::EndingLeftovers) => self.has_ended_leftovers = true,
+                Some(Report::WorkUnfinished) => self.has_unfinished_work = true,
                 Some(Report::Signalled) if self.is_unattended => {
                     self.was_signalled_directly = true;
                     // The sender may have chosen its targets by their program, and so have left out the command.

@@ -76,11 +76,10 @@ impl Process {
         self.handled_signals & (1 << (signal.as_raw() - 1)) != 0
     }
 
-    /// Whether its standard input is a pipe, other than the one that it may have inherited from `dlock`. Linux shows
-    /// that of another user's process only with `CAP_SYS_PTRACE`.
-    pub(super) fn is_filter(&self) -> bool {
-        let Ok(input) = fs::read_link(format!("/proc/{}/fd/0", self.pid)) else { return false };
-        input.to_string_lossy().starts_with("pipe:") && fs::read_link("/proc/self/fd/0").ok() != Some(input)
+    /// Killing the watchdog `(sleep 45; kill $$) &` leaves its `sleep`, which this process adopts, and after which
+    /// nothing happens. A `sleep` that still has its parent is a pause in that parent's work.
+    pub(super) fn is_idle_orphan(&self) -> bool {
+        self.name == "sleep" && self.is_child_of(getpid()) && children(self.pid).is_empty()
     }
 }
 

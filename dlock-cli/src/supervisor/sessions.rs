@@ -3,6 +3,8 @@
 //! What the wrapper's command leaves behind when it returns is a daemon, as in `su -c 'nohup server &'`. After a
 //! terminating signal, the command has not returned by itself, and its session stays.
 
+use super::Escaped;
+use super::open_files::{FileId, outputs};
 use super::process::Process;
 use rustix::process::{Pid, WaitStatus, getpid};
 use std::collections::BTreeMap;
@@ -46,6 +48,8 @@ struct Session {
     outer: Option<i32>,
     /// Whether a signal has ended the command. After a signal to the wrapper, that holds until the command returns.
     was_killed: bool,
+    /// Where the wrapper lets its command write. A script may have redirected that.
+    outputs: Vec<FileId>,
     empty_looks: u8,
 }
 
@@ -53,8 +57,8 @@ struct Session {
 #[derive(Debug, Default)]
 pub(super) struct Sessions {
     sessions: BTreeMap<i32, Session>,
-    /// The sessions that have left the job, each with its number of empty looks.
-    escaped: BTreeMap<i32, u8>,
+    /// The sessions that have left the job.
+    escaped: BTreeMap<i32, Session>,
     /// Whether the job has got a terminating signal. No session leaves it after that.
     are_kept: bool,
 }
@@ -63,7 +67,8 @@ impl Sessions {
     /// Adds the session that `leader` has opened for `wrapper`, or is about to open.
     pub(super) fn add(&mut self, wrapper: &Process, leader: &Process, leaders_role: Role) {
         let id = leader.pid.as_raw_pid();
-        let session = self.sessions.entry(id).or_default();
+        let new = || Session { outputs: outputs(wrapper.pid), ..Session::default() };
+        let session = self.sessions.entry(id).or_insert_with(new);
         session.outer = Some(wrapper.session);
         session.empty_looks = 0;
         self.add_keeper(id, wrapper, Role::Wrapper);
@@ -86,7 +91,7 @@ impl Sessions {
 
     /// Returns whether the session is a wrapper's, and notes that it still has a process.
     pub(super) fn confirm(&mut self, session: i32) -> bool {
-        self.escaped.entry(session).and_modify(|empty_looks| *empty_looks = 0);
+        self.escaped.entry(session).and_modify(|session| session.empty_looks = 0);
         self.sessions.get_mut(&session).map(|session| session.empty_looks = 0).is_some()
     }
 
@@ -118,14 +123,14 @@ impl Sessions {
             session.keepers.retain(Keeper::is_present);
         }
         self.sessions.retain(|_, session| session.empty_looks <= EMPTY_LOOKS);
-        self.escaped.values_mut().for_each(|empty_looks| *empty_looks += 1);
-        self.escaped.retain(|_, empty_looks| *empty_looks <= EMPTY_LOOKS);
+        self.escaped.values_mut().for_each(|session| session.empty_looks += 1);
+        self.escaped.retain(|_, session| session.empty_looks <= EMPTY_LOOKS);
         if self.abandoned().is_some() && is_signalled() {
             self.keep_all();
         }
         while let Some(id) = self.abandoned() {
-            self.sessions.remove(&id);
-            self.escaped.insert(id, 1);
+            let session = self.sessions.remove(&id).unwrap_or_default();
+            self.escaped.insert(id, Session { empty_looks: 1, ..session });
             // A wrapper that the command has left behind is a daemon too.
             for inner in self.sessions.values_mut().filter(|session| session.outer == Some(id)) {
                 inner.keepers.retain(|keeper| keeper.role == Role::Nested);
@@ -154,13 +159,18 @@ impl Sessions {
         self.sessions.keys().copied().filter_map(Pid::from_raw).collect()
     }
 
-    /// The leaders of the sessions that have left the job, and had a process at the last look.
-    pub(super) fn escaped(&self) -> Vec<Pid> {
-        self.escaped
-            .iter()
-            .filter(|(_, empty_looks)| **empty_looks == 0)
-            .filter_map(|(id, _)| Pid::from_raw(*id))
-            .collect()
+    /// The sessions that have left the job, and had a process at the last look. Only the supervisor calls this, whose
+    /// own output is the command's.
+    pub(super) fn escaped(&self) -> Escaped {
+        let mut escaped = Escaped::default();
+        for (id, session) in self.escaped.iter().filter(|(_, session)| session.empty_looks == 0) {
+            escaped.leaders.extend(Pid::from_raw(*id));
+            escaped.outputs.extend(&session.outputs);
+        }
+        if !escaped.leaders.is_empty() {
+            escaped.outputs.extend(outputs(getpid()));
+        }
+        escaped
     }
 
     /// The sessions of a job that is about to be killed.

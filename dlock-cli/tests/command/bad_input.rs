@@ -38,7 +38,6 @@ fn wrong_urls_are_refused() {
         ("redis://h?ttl=five", &["ttl", "30s"]),
         ("redis://h/first", &["number of a database"]),
         ("redis://h1,", &["empty host"]),
-        ("local:", &["no path"]),
         ("local://host/path", &["have a host"]),
         ("local:/no/such/folder/locks.db", &["/no/such/folder"]),
         ("local:/tmp", &["folder"]),
@@ -97,17 +96,52 @@ fn prefix_is_refused_for_init_and_check() {
 }
 
 #[test]
-fn run_without_a_url_warns_that_the_lock_is_local() {
+fn each_command_that_uses_a_store_needs_a_url() {
     let store = TestStore::local();
-    let output = Command::new(env!("CARGO_BIN_EXE_dlock"))
-        .args(["run", "k", "--", "true"])
-        .env_remove("DLOCK_URL")
-        .env("XDG_STATE_HOME", store.folder.path())
-        .output()
-        .unwrap();
-    assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
-    assert!(stderr(&output).contains("--url-file or DLOCK_URL"), "{}", stderr(&output));
-    assert!(store.path("dlock/locks.db").exists());
+    let ticket = String::from_utf8(store.output(&["acquire", "t", "--for", "1m"]).stdout).unwrap();
+    let mut lines = vec![
+        "run k -- touch ran",
+        "run --once-per day --skip-code 0 k -- touch ran",
+        "run TICKET -- touch ran",
+        "acquire k --for 1m",
+        "renew TICKET --for 1m",
+        "release TICKET",
+        "--prefix shop cron /dev/null",
+        "show --quiet k",
+    ];
+    lines.extend(["ls", "jobs", "deadlocks", "init", "doctor", "check", "bench"]);
+    lines.extend(["pause k", "resume k", "retry k", "forget k", "break k"]);
+    lines.extend(cfg!(feature = "exporter").then_some("exporter --listen 0"));
+    for line in lines {
+        let line = line.replace("TICKET", ticket.trim());
+        let mut command = store.dlock(&line.split(' ').collect::<Vec<_>>());
+        command.env_remove("DLOCK_URL").env("XDG_STATE_HOME", store.path("state")).current_dir(store.folder.path());
+        let output = command.output().unwrap();
+        assert_eq!(output.status.code(), Some(78), "{line}: {}", stderr(&output));
+        assert!(stderr(&output).contains("DLOCK_URL=local:"), "{line}: {}", stderr(&output));
+        assert!(!store.path("ran").exists() && !store.path("state").exists(), "{line}");
+    }
+}
+
+#[test]
+fn relative_path_is_no_key_for_a_new_lock() {
+    let store = TestStore::local();
+    for arguments in [
+        &["run", "./report", "-c", "echo ran >>$J"][..],
+        &["run", "--once-per", "day", "../bin/report", "-c", "echo ran >>$J"],
+        &["run", "--all", "a", "./report", "-c", "echo ran >>$J"],
+        &["acquire", "./report", "--for", "1m"],
+        &["acquire", "--any", "a", "../report", "--for", "1m"],
+    ] {
+        let output = store.output(arguments);
+        assert_eq!(output.status.code(), Some(64), "{arguments:?}");
+        assert!(stderr(&output).contains("a fixed name, such as \"report\""), "{}", stderr(&output));
+    }
+    assert_eq!(store.journal(), "");
+    for key in ["/usr/bin/report", ".report", "..report", "a/./b"] {
+        assert!(store.output(&["run", key, "--", "true"]).status.success(), "{key}");
+    }
+    assert!(store.output(&["show", "./report"]).status.success(), "an operator must still reach such a lock");
 }
 
 #[test]

@@ -99,6 +99,34 @@ fn break_takes_the_lock_from_an_orphaned_command() {
     kill_process_group(command, Signal::KILL).unwrap();
 }
 
+#[test]
+fn messages_say_that_a_daemon_keeps_the_lock_of_a_killed_command() {
+    let store = TestStore::local();
+    let script = "setsid sh -c 'echo $$ >>$J; echo daemon >>$J; exec sleep 200' & exec sleep 200";
+    let first = store.start(&["run", "--ttl", "10m", "k", "--", "sh", "-c", script], "daemon");
+    let printed = |arguments: &[&str]| {
+        let output = store.output(arguments);
+        String::from_utf8_lossy(&output.stdout).into_owned() + &stderr(&output)
+    };
+    assert!(printed(&["show", "k"]).contains("lease ends in"));
+    kill_process(kill_dlock_and_supervisor(first), Signal::KILL).unwrap();
+    let texts = [
+        &["show", "k"][..],
+        &["ls"],
+        &["run", "--try", "k", "--", "true"],
+        &["run", "--wait", "1s", "k", "--", "true"],
+        &["acquire", "--try", "k", "--for", "1m"],
+    ]
+    .map(printed);
+    let daemon = store.journal().lines().next().unwrap().parse().unwrap();
+    kill_process(Pid::from_raw(daemon).unwrap(), Signal::KILL).unwrap();
+    for text in texts {
+        assert!(text.contains("a process of the command still has the file open"), "{text}");
+        assert!(!text.contains("lease ends in"), "{text}");
+    }
+    assert!(store.output(&["run", "--wait", "30s", "k", "--", "true"]).status.success());
+}
+
 /// The daemon inherits the file descriptor that keeps the lock held. The supervisor must release the lock even though
 /// the daemon is still running.
 #[test]
@@ -145,11 +173,27 @@ fn mode(path: &Path) -> u32 {
 }
 
 #[test]
+fn url_without_a_path_names_the_file_in_the_state_folder() {
+    let store = TestStore::local();
+    for (variable, file) in [("HOME", ".local/state/dlock/locks.db"), ("XDG_STATE_HOME", "dlock/locks.db")] {
+        let run = |url: &str| {
+            let mut command = store.dlock(&["run", "--once-for", "1", "k", "-c", "echo ran"]);
+            command.env_remove("XDG_STATE_HOME").env(variable, store.folder.path()).env("DLOCK_URL", url);
+            let output = command.output().unwrap();
+            (stderr(&output), String::from_utf8(output.stdout).unwrap())
+        };
+        assert_eq!(run("local:"), (String::new(), "ran\n".to_owned()));
+        assert!(run(&format!("local:{}", store.path(file).display())).0.contains("already done"));
+        assert_eq!(run("local:?prefix=other").1, "ran\n");
+    }
+}
+
+#[test]
 fn default_state_folder_is_private() {
     let store = TestStore::local();
     let run = || {
         let mut command = Command::new(DLOCK);
-        command.args(["run", "k", "--", "true"]).env_remove("DLOCK_URL").env("XDG_STATE_HOME", store.path("state"));
+        command.args(["run", "k", "--", "true"]).env("DLOCK_URL", "local:").env("XDG_STATE_HOME", store.path("state"));
         let output = command.output().unwrap();
         (output.status.code(), stderr(&output))
     };
@@ -164,7 +208,7 @@ fn default_state_folder_is_private() {
         std::os::unix::fs::chown(&folder, Some(65534), None).unwrap();
         let (code, text) = run();
         assert_eq!(code, Some(78), "{text}");
-        assert!(text.contains("belongs to user 65534") && text.contains("DLOCK_URL"), "{text}");
+        assert!(text.contains("belongs to user 65534") && text.contains("write local:/path"), "{text}");
     }
 }
 

@@ -11,4 +11,6 @@ mod local;
 mod outage;
 mod parked;
 mod run;
+#[cfg(target_os = "linux")]
+mod secrets;
 mod urls;

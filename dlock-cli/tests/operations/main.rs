@@ -2,6 +2,7 @@
 #![cfg(all(unix, feature = "local", feature = "redis"))]
 #![allow(clippy::unwrap_used)]
 
+mod background;
 #[cfg(feature = "sql")]
 mod busy_keys;
 #[path = "../common/mod.rs"]

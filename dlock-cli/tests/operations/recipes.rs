@@ -50,11 +50,9 @@ fn job_of_the_readme_prints_once_for_three_callers() {
     let ran = ended.iter().filter(|(_, text)| text.contains("only one of us runs this")).count();
     assert!(ran == 1 && ended.iter().all(|(code, _)| *code == Some(0)), "{ended:?}");
 
-    let printed = expect(&store, &format!("unset DLOCK_URL; XDG_STATE_HOME=$PWD dlock {arguments}"), 0, "");
-    assert!(
-        printed.contains("only excludes processes of this user") && printed.contains("only one of us runs this"),
-        "{printed}"
-    );
+    let url = readme.lines().find(|line| line.starts_with("export DLOCK_URL=")).unwrap();
+    let script = format!("unset DLOCK_URL XDG_STATE_HOME; export HOME=$PWD\n{url}\ndlock {arguments}");
+    assert_eq!(expect(&store, &script, 0, ""), "only one of us runs this\n");
 }
 
 #[test]

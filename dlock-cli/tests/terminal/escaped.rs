@@ -1,5 +1,5 @@
-//! `dlock` warns about work that outlives the command of `su`, but not about daemons. With `runuser -u`, such work
-//! stays under the lock.
+//! `dlock` warns about work that it leaves behind after the command of `su`, but not about daemons. With `runuser -u`,
+//! such work stays under the lock.
 
 use crate::common::{Replica, SOON, TestStore};
 use crate::leftovers::{LOOK, is_running, until};
@@ -10,12 +10,13 @@ use std::fs::{self, File};
 use std::time::Duration;
 
 const WARNING: &str = "running without the lock";
+const NO_WAIT: &[&str] = &["--linger", "0s"];
 
 /// One of two workers fails, so the script exits without waiting for the other.
 const IMPORT: &str = "set -e; false & first=$!; tail -f /dev/null & echo $! >left; wait $first; wait";
 
 /// A job that runs `work` in bash as another user. The work starts once the supervisor has seen the session.
-fn under_su(store: &TestStore, work: &str) -> String {
+pub(crate) fn under_su(store: &TestStore, work: &str) -> String {
     fs::write(store.path("work"), format!("echo >began; {}\n{work}", until("seen"))).unwrap();
     format!("({}; {LOOK}; echo >seen) & {}", until("began"), Wrapper::Su.around("bash work"))
 }
@@ -35,7 +36,7 @@ fn run(store: &TestStore, options: &[&str], job: &str) -> (Option<i32>, String) 
 }
 
 #[track_caller]
-fn kill_survivor(store: &TestStore) {
+pub(crate) fn kill_survivor(store: &TestStore) {
     let left = pid(store, "left");
     assert!(is_running(left));
     kill_process(left, Signal::KILL).unwrap();
@@ -53,7 +54,7 @@ fn has_settled_in_time(store: &TestStore) -> bool {
 #[cfg_attr(not(feature = "__all-tests"), ignore = "needs root; use `cargo xtask test`")]
 fn worker_of_a_failed_script_is_reported_once_after_the_release() {
     let store = &open_to_all(TestStore::local());
-    let (status, log) = run(store, &["--verbose"], &under_su(store, IMPORT));
+    let (status, log) = run(store, &["--verbose", "--linger", "0s"], &under_su(store, IMPORT));
     kill_survivor(store);
     assert_eq!((status, log.matches(WARNING).count()), (Some(1), 1), "{log}");
     let (_, after_release) = log.split_once("dlock: released the lock").unwrap();
@@ -81,7 +82,8 @@ fn sleep_of_a_killed_watchdog_gets_no_warning() {
 #[cfg_attr(not(feature = "__all-tests"), ignore = "needs root; use `cargo xtask test`")]
 fn work_beside_a_watchdog_is_reported_alone() {
     let store = &open_to_all(TestStore::local());
-    let (_, log) = run(store, &[], &under_su(store, &format!("tail -f /dev/null & echo $! >worker; {}", watchdog())));
+    let (_, log) =
+        run(store, NO_WAIT, &under_su(store, &format!("tail -f /dev/null & echo $! >worker; {}", watchdog())));
     kill_survivor(store);
     kill_process(pid(store, "worker"), Signal::KILL).unwrap();
     assert!(log.contains(&format!("{WARNING}: \"tail\" (pid {});", pid(store, "worker"))), "{log}");
@@ -94,7 +96,7 @@ fn work_that_sleeps_first_is_reported() {
     for start in ["", "trap : HUP; "] {
         let store = &open_to_all(TestStore::local());
         let work = format!("({start}sleep 100 & echo $! >left; wait; echo works) & {}", until("left"));
-        let (_, log) = run(store, &[], &under_su(store, &work));
+        let (_, log) = run(store, NO_WAIT, &under_su(store, &work));
         kill_survivor(store);
         assert!(log.contains(WARNING) && log.contains(&format!("(pid {})", pid(store, "left"))), "{log}");
     }
@@ -107,7 +109,7 @@ fn server_that_resets_sighup_gets_the_warning_until_it_follows_the_advice() {
     for (start, warnings) in [("nohup", 1), ("setsid -f", 0)] {
         let store = &open_to_all(TestStore::local());
         let server = "env --default-signal=HUP sh -c 'echo $$ >left; exec tail -f /dev/null'";
-        let (_, log) = run(store, &[], &under_su(store, &format!("{start} {server} & {}", until("left"))));
+        let (_, log) = run(store, NO_WAIT, &under_su(store, &format!("{start} {server} & {}", until("left"))));
         kill_survivor(store);
         assert_eq!(log.matches(WARNING).count(), warnings, "{start}: {log}");
     }
@@ -119,7 +121,7 @@ fn server_that_resets_sighup_gets_the_warning_until_it_follows_the_advice() {
 fn unfinished_filter_is_reported_although_it_handles_sighup() {
     let store = &open_to_all(TestStore::local());
     let work = "mkfifo full; seq 300000 | tee >(echo $BASHPID >left; exec sort 3<>full >&3) >/dev/null";
-    let (status, log) = run(store, &[], &under_su(store, work));
+    let (status, log) = run(store, NO_WAIT, &under_su(store, work));
     let is_visible = fs::read_link(format!("/proc/{}/fd/0", pid(store, "left"))).is_ok();
     kill_survivor(store);
     if !is_visible {
@@ -199,7 +201,7 @@ fn process_that_ends_within_a_moment_gets_no_warning() {
 #[cfg_attr(not(feature = "__all-tests"), ignore = "needs root; use `cargo xtask test`")]
 fn cron_warns_once_per_entry() {
     let store = &open_to_all(TestStore::local());
-    let step = Wrapper::Su.around("while [ -e only.log ]; do sleep 1; done & sleep 0.3");
+    let step = Wrapper::Su.around("while [ -e only.log ]; do sleep 1; done >/dev/null 2>&1 & sleep 0.3");
     let crontab = ["a", "b"].map(|name| format!("# dlock: name={name}\n* * * * * * * {step}\n")).concat();
     let replica = Replica::start(store, "only", &crontab);
     replica.wait_for("cron/a: warning: su ");

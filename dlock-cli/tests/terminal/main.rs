@@ -10,6 +10,7 @@ mod job;
 mod leftovers;
 mod newcomer;
 mod pty;
+mod workers;
 mod wrappers;
 
 use common::TestStore;

@@ -11,7 +11,7 @@ mod run;
 pub(crate) use check::check;
 
 use crate::cli::{CronArgs, StoreArgs};
-use crate::exit::{self, CONFIG, Failure, USAGE};
+use crate::exit::{self, Failure, USAGE};
 use crate::signals::Signals;
 use crate::{messages, store, supervisor};
 use dlocks::{Config, Locks};
@@ -62,11 +62,7 @@ pub(crate) async fn cron(store: &StoreArgs, args: &CronArgs, signals: &mut Signa
 }
 
 async fn start(store: &StoreArgs, args: &CronArgs) -> Result<(File, Replica), Failure> {
-    let Some(url) = store::given_url(store)? else {
-        let message =
-            "`dlock cron` needs the store that all replicas share; set DLOCK_URL in its environment, or use --url";
-        return Err(Failure::new(CONFIG, message));
-    };
+    let url = store::url(store)?;
     let prefix = store.prefix.as_deref().or(url.param("prefix")).unwrap_or_default();
     if prefix.is_empty() {
         let message = "`dlock cron` needs a prefix, so that two applications with the same entry don't take each \

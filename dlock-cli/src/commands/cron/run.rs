@@ -5,7 +5,9 @@ use crate::cli::StoreArgs;
 use crate::crontab::CronJob;
 use crate::environment::{self, Holding};
 use crate::exit::{Failure, LOST, SIGNAL};
-use crate::supervisor::{Escaped, Leases, Leash, Output, Settings, Step, SupervisedCommand, Termination, why_lost};
+use crate::supervisor::{
+    Escaped, Leases, Leash, Linger, Output, Settings, Step, SupervisedCommand, Termination, why_lost,
+};
 use crate::{messages, text};
 use dlocks::__private::record_result;
 use dlocks::__private::{End, next_time};
@@ -147,13 +149,33 @@ impl Run {
                 Step::Ended(termination) => break termination,
             }
         };
+        let is_interrupted = was_signalled || leash.command.was_signalled_directly();
+        let termination = match termination {
+            Termination::Finished(_) if !is_interrupted && !self.job.options.may_overlap => self
+                .wait_for_escaped(&mut leash)
+                .await
+                .map_or_else(|cause| Termination::Lost(Some(cause)), |()| termination),
+            _ => termination,
+        };
         self.warn_in_background(std::mem::take(&mut leash.command.escaped));
         match termination {
             Termination::Lost(cause) => Err(self.lost(cause.unwrap_or(LostCause::Expired))),
             Termination::TimedOut => Ok(Outcome::TimedOut),
-            _ if was_signalled || leash.command.was_signalled_directly() => Err(shut_down()),
+            _ if is_interrupted => Err(shut_down()),
             Termination::NotExecuted(status) if status > SIGNAL => Err(shut_down()),
             Termination::Finished(status) | Termination::NotExecuted(status) => Ok(Outcome::Status(status)),
+        }
+    }
+
+    /// A signal ends only this wait. It interrupts nothing, because these workers get no signal.
+    async fn wait_for_escaped(&mut self, leash: &mut Leash) -> Result<(), LostCause> {
+        let job = self.job.clone();
+        // As for the rest of a run, the command's status does not matter, because no standby waits for it.
+        let linger = Linger::usual().after(true);
+        tokio::select! {
+            biased;
+            waited = leash.wait_for_escaped(linger, |message| log(&job, message)) => waited,
+            _ = self.next_signal() => Ok(()),
         }
     }
 
@@ -189,7 +211,8 @@ impl Run {
     }
 
     async fn start(&self, output: Output) -> Result<Leash, Failure> {
-        let settings = Settings { linger: Duration::MAX, signal_all: true, ..Settings::for_hold_of(self.held.ttl()) };
+        let linger = Linger::exactly(Duration::MAX);
+        let settings = Settings { linger, signal_all: true, ..Settings::for_hold_of(self.held.ttl()) };
         let mut leases = Leases { clock: self.locks.clock().clone(), held: Vec::new(), limit: Moment::MAX };
         let mut lock_keeper = None;
         if !self.job.options.may_overlap {

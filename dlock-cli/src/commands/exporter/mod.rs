@@ -22,9 +22,6 @@ pub(crate) async fn exporter(store: &StoreArgs, args: ExporterArgs) -> Result<Ex
     paced.context.registry = pace.drivers(paced.context.registry);
     // The exporter must run while the store is down, because that is worth an alert.
     let locks = store::connect_to_watch(&paced).await?;
-    if store::given_url(store)?.is_none() {
-        print_message(store::PRIVATE);
-    }
     let listener = TcpListener::bind(&address).await.map_err(|error| {
         Failure::new(CONFIG, format!("can't listen on {address}: {error}; choose another address with --listen"))
     })?;

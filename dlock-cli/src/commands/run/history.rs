@@ -1,6 +1,6 @@
 //! `--once-per`, `--once-for` and `--history`: reads and writes the record of a job's runs.
 
-use super::hold::Outcome;
+use super::hold::{Leftovers, Outcome};
 use super::plan::{Plan, Recording, Repeat};
 use crate::exit::Failure;
 use crate::signals::{CLEAN_UP_TIMEOUT, Signals};
@@ -11,6 +11,7 @@ use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::SystemTime;
 
 const LEFTOVERS: &str = "dlock ended what the command had left running in the background; see --linger";
+const UNFINISHED: &str = "the command had succeeded, but dlock had to end its background work";
 
 pub(super) fn job(wanted: &Wanted<'_>, plan: &Plan, recording: &Recording, due: SystemTime) -> Result<Job, Failure> {
     let job = wanted.locks.job(wanted.limited(wanted.parts[0].1.clone())).due_at(due);
@@ -92,22 +93,25 @@ pub(super) async fn record(
             return Ok(false);
         }
     };
-    if outcome.was_told_to_end && outcome.status == 0 {
+    let is_unfinished = outcome.leftovers == Leftovers::UnfinishedWork;
+    let is_success = outcome.status == 0 && !is_unfinished;
+    if outcome.was_told_to_end && is_success {
         messages::queue(&format!("a signal has ended the job {key:?}, so it does not count as done"));
     }
     let record = async {
         match outcome.status {
+            _ if is_unfinished => dlocks::__private::give_up(job, UNFINISHED).await,
             _ if outcome.was_told_to_end => job.cancel().await,
-            0 if outcome.has_ended_leftovers => dlocks::__private::succeed_with(job, LEFTOVERS).await,
+            0 if outcome.leftovers == Leftovers::Ended => dlocks::__private::succeed_with(job, LEFTOVERS).await,
             0 => job.succeed().await,
             status => job.fail(&format!("exit status {status}")).await,
         }
     };
     let why = match signals.finish(record).await {
-        Some(Ok(())) => return Ok(outcome.status == 0 && !outcome.was_told_to_end),
+        Some(Ok(())) => return Ok(is_success && !outcome.was_told_to_end),
         Some(Err(error)) if error.kind() == ErrorKind::LeaseLost => return Err(error.into()),
         // The library has already warned about a success that it could not record.
-        Some(Err(_)) if outcome.status == 0 => return Ok(false),
+        Some(Err(_)) if is_success => return Ok(false),
         Some(Err(error)) => error.chain(),
         None => "a signal came first".to_owned(),
     };

@@ -73,8 +73,17 @@ pub(super) struct Outcome {
     pub(super) has_started: bool,
     /// Whether `dlock` has received a termination signal.
     pub(super) was_told_to_end: bool,
-    /// Whether the supervisor has ended processes that the command left running.
-    pub(super) has_ended_leftovers: bool,
+    pub(super) leftovers: Leftovers,
+}
+
+/// What has become of the processes that the command left running.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Leftovers {
+    Finished,
+    /// The supervisor has ended them, which does not change the result.
+    Ended,
+    /// The supervisor has ended the work of a command that had succeeded, so the run has failed.
+    UnfinishedWork,
 }
 
 /// A signal that is not passed on yet.
@@ -94,7 +103,7 @@ impl Hold<'_> {
             deadline = leases.first_deadline(taken.settings) => deadline.map_err(|cause| taken.lost(cause))?,
             number = signals.terminated() => {
                 let status = exit::of_signal(number);
-                return Ok(Outcome { status, has_started: false, was_told_to_end: true, has_ended_leftovers: false });
+                return Ok(Outcome { status, has_started: false, was_told_to_end: true, leftovers: Leftovers::Finished });
             }
         };
         let mut variables = environment::for_command(self.store, &taken.named, &taken.outer).to_vec();
@@ -104,20 +113,33 @@ impl Hold<'_> {
         self.may_have_started = true;
         let mut leash = Leash::new(command, leases, taken.settings, deadline);
         let termination = self.pass_signals_on(&mut leash, signals).await?;
-        *self.escaped = std::mem::take(&mut leash.command.escaped);
+        *self.escaped = leash.command.escaped.clone();
         let (status, has_started) = match termination {
             Termination::Finished(status) => (status, true),
             Termination::NotExecuted(status) => (status, false),
             Termination::TimedOut => return Err(self.failure(Some(LostCause::MaxHold), leash.valid_until())),
             Termination::Lost(cause) => return Err(self.failure(cause, leash.valid_until())),
         };
-        let has_ended_leftovers = leash.command.has_ended_leftovers;
-        Ok(Outcome { status, has_started, was_told_to_end: signals.was_told_to_end(), has_ended_leftovers })
+        let leftovers = if leash.command.has_unfinished_work {
+            Leftovers::UnfinishedWork
+        } else if leash.command.has_ended_leftovers {
+            Leftovers::Ended
+        } else {
+            Leftovers::Finished
+        };
+        let was_told_to_end = signals.was_told_to_end();
+        self.wait_for_escaped(&mut leash, status, signals).await?;
+        Ok(Outcome { status, has_started, was_told_to_end, leftovers })
     }
 
-    /// How long before the lease's deadline the job gets its first signal.
-    fn warning_time(&self) -> Duration {
-        self.taken.settings.grace.max(self.taken.settings.margin)
+    /// A signal ends only this wait. It interrupts nothing, because these workers get no signal.
+    async fn wait_for_escaped(&self, leash: &mut Leash, status: u8, signals: &mut Signals) -> Result<(), Failure> {
+        let linger = self.taken.settings.linger.after(status == 0 && !signals.was_told_to_end());
+        tokio::select! {
+            biased;
+            waited = leash.wait_for_escaped(linger, messages::queue) => waited.map_err(|cause| self.taken.lost(cause)),
+            _ = signals.terminated() => Ok(()),
+        }
     }
 
     /// Returns when the whole job has ended.
@@ -141,7 +163,7 @@ impl Hold<'_> {
                 Step::Lingering(names) if self.plan.verbose => messages::queue(&format!(
                     "keeping the lock for what the command left running: {names}; --linger limits this time"
                 )),
-                // Cron would mail any output. If the linger time runs out, the supervisor names these processes.
+                // Cron would mail any output. If these processes take long, the supervisor names them.
                 Step::Lingering(_) => {}
                 Step::Ended(termination) => return Ok(termination),
             }
@@ -169,7 +191,7 @@ impl Hold<'_> {
     fn failure(&self, cause: Option<LostCause>, valid_until: Moment) -> Failure {
         let is_limit = |limit: &Duration| match cause {
             Some(cause) => cause == LostCause::MaxHold,
-            None => valid_until + self.warning_time() >= self.taken.started + *limit,
+            None => valid_until + self.taken.settings.time_to_end() >= self.taken.started + *limit,
         };
         let Some(limit) = self.taken.max_hold.filter(is_limit) else {
             if cause == Some(LostCause::Revoked) && self.plan.has_ticket() {

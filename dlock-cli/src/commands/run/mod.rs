@@ -12,7 +12,7 @@ use crate::signals::{CLEAN_UP_TIMEOUT, Signals};
 use crate::supervisor::{self, Escaped};
 use crate::{messages, store};
 use ending::Ending;
-use hold::Hold;
+use hold::{Hold, Leftovers};
 use plan::Plan;
 use std::ops::ControlFlow;
 use std::process::ExitCode;
@@ -72,5 +72,19 @@ async fn run_under_lock(
         }
         return Err(loss);
     }
+    if outcome.leftovers == Leftovers::UnfinishedWork {
+        return Err(unfinished_work(plan));
+    }
     Ok(outcome.status)
+}
+
+fn unfinished_work(plan: &Plan) -> Failure {
+    let mut message = "the run has failed, because dlock had to end the command's background work; let the command \
+                       `wait` for long work, start a daemon with `setsid -f`, or pass --linger 0s to end a helper with \
+                       the command"
+        .to_owned();
+    if plan.succeeds_once() {
+        message += "; the main work may be done, so nobody repeats this run before `dlock retry KEY`";
+    }
+    Failure::new(exit::LOST, message)
 }

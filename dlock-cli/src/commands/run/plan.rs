@@ -2,10 +2,11 @@
 
 use crate::cli::{JobArgs, RunArgs, StoreArgs, WaitArgs};
 use crate::exit::{Failure, USAGE, print_message};
-use crate::supervisor::Settings;
+use crate::supervisor::{Linger, Settings};
 use crate::{keys, store, text};
 use dlocks::{Lock, Locks, Period, Ticket};
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
+use std::path::Path;
 use std::time::Duration;
 
 pub(super) struct Plan {
@@ -18,7 +19,7 @@ pub(super) struct Plan {
     /// The program to run, and its arguments.
     pub(super) command: Vec<OsString>,
     grace: Option<Duration>,
-    linger: Duration,
+    linger: Linger,
     signal_all: bool,
     pub(super) skip_code: u8,
     pub(super) verbose: bool,
@@ -88,7 +89,7 @@ impl Plan {
             },
             command,
             grace: args.grace,
-            linger: args.linger,
+            linger: args.linger.map_or_else(Linger::usual, Linger::exactly),
             signal_all: args.signal_all,
             skip_code: args.skip_code,
             verbose: args.verbose,
@@ -97,6 +98,12 @@ impl Plan {
 
     pub(super) fn has_ticket(&self) -> bool {
         matches!(self.target, Target::Ticket(_))
+    }
+
+    /// Whether the command is a job with a period or an id.
+    pub(super) fn succeeds_once(&self) -> bool {
+        let Target::Keys(keys) = &self.target else { return false };
+        keys.recording.as_ref().is_some_and(|recording| !matches!(recording.repeat, Repeat::Always))
     }
 
     /// Whether a skipped run is worth no message.
@@ -240,9 +247,16 @@ fn first_given(options: impl IntoIterator<Item = (bool, &'static str)>) -> Optio
 /// The label does not contain the command's arguments, because they may be secret.
 fn default_label(command: &[OsString]) -> String {
     let host = rustix::system::uname();
-    let program = command.first().map(std::path::Path::new).and_then(std::path::Path::file_name).unwrap_or_default();
-    // Neither does it contain a whole command line that was quoted by mistake.
-    let program = program.to_string_lossy();
-    let program = program.split([' ', '=']).next().unwrap_or_default();
+    let program = command.first().map(|word| program_name(word)).unwrap_or_default();
     format!("{} pid {} {program}", host.nodename().to_string_lossy(), std::process::id())
+}
+
+/// The word may be a whole command line that was quoted by mistake. Only a file's own path may have any character.
+fn program_name(word: &OsStr) -> String {
+    let is_in_path = |c: char| c.is_alphanumeric() || "/._-+~".contains(c);
+    let text = word.to_string_lossy();
+    let path =
+        if Path::new(word).is_file() { &*text } else { text.split(|c| !is_in_path(c)).next().unwrap_or_default() };
+    let name = path.rsplit('/').next().unwrap_or_default();
+    name.split([' ', '=']).next().unwrap_or_default().to_owned()
 }

@@ -1,33 +1,41 @@
 //! What the supervisor does about the processes that outlive the command.
 
 use super::{Supervisor, unsignalled};
-use crate::supervisor::Settings;
-use crate::supervisor::job::names;
+use crate::supervisor::job::{Member, names};
 use crate::supervisor::message::Report;
+use crate::supervisor::process::Process;
+use crate::supervisor::{QUIET_TIME, Settings};
 use crate::text;
 use dlocks::Moment;
 use rustix::process::Signal;
-use std::time::Duration;
-
-/// A process that ends this soon after the command is worth no message, such as `gzip` in `tee >(gzip >log.gz)`.
-const QUIET_TIME: Duration = Duration::from_secs(2);
 
 /// The command has exited, but other members of the job may still run.
 pub(super) struct Exit {
     pub(super) status: u8,
     pub(super) at: Moment,
-    /// When the other members get SIGTERM.
+    /// When the other members get SIGTERM, unless they are work.
     pub(super) linger_end: Moment,
+    /// Whether the other members may be the work of a command that has succeeded, and get more time.
+    pub(super) expects_work: bool,
     /// When the members that ignore SIGTERM get SIGKILL. `None` until they have got SIGTERM.
     kill_at: Option<Moment>,
     has_named_leftovers: bool,
+    has_named_work: bool,
     has_reported_wait: bool,
 }
 
 impl Exit {
-    pub(super) fn new(status: u8, at: Moment, linger: Duration) -> Self {
-        let linger_end = at + linger;
-        Self { status, at, linger_end, kill_at: None, has_named_leftovers: false, has_reported_wait: false }
+    pub(super) fn new(status: u8, at: Moment, settings: Settings, was_signalled: bool) -> Self {
+        Self {
+            status,
+            at,
+            linger_end: at + settings.linger.short,
+            expects_work: status == 0 && !was_signalled && settings.linger.expects_work(),
+            kill_at: None,
+            has_named_leftovers: false,
+            has_named_work: false,
+            has_reported_wait: false,
+        }
     }
 }
 
@@ -44,13 +52,49 @@ impl Supervisor {
         }
     }
 
+    /// Whether the job still waits for background work. Says so once, and reports work that has used up its time.
+    fn waits_for_work(&mut self, now: Moment) -> bool {
+        let Some(exit) = &mut self.exit else { return false };
+        if !exit.expects_work {
+            return false;
+        }
+        let mut work = self.job.members();
+        // A zombie counts until it is reaped, because the look may have missed its children.
+        work.retain(|member| !member.process().is_some_and(Process::is_idle_orphan));
+        let limit = self.settings.linger.for_work;
+        if !work.is_empty() && now < exit.at + limit {
+            if !exit.has_named_work
+                && let Some(names) = names(&work)
+            {
+                exit.has_named_work = true;
+                self.notice(format!(
+                    "keeping the lock for up to {} while the command's background work runs: {names}; start a daemon \
+                     with `setsid -f`, and pass --linger 0s to end a tunnel or another helper with the command",
+                    text::duration(limit)
+                ));
+            }
+            return true;
+        }
+        exit.expects_work = false;
+        exit.linger_end = now;
+        if !work.iter().all(Member::is_zombie) {
+            self.reports.push(Report::WorkUnfinished);
+        }
+        false
+    }
+
     /// Ends what the command has left running, once the linger time is over. The lock is healthy, so a member that is
     /// stopping gracefully gets all the time that it needs.
     pub(super) fn end_leftovers(&mut self, now: Moment) {
-        let Some(exit) = self.exit.as_mut().filter(|exit| now >= exit.linger_end) else { return };
-        let Settings { grace, linger, .. } = self.settings;
+        if self.exit.as_ref().is_none_or(|exit| now < exit.linger_end) || self.waits_for_work(now) {
+            return;
+        }
+        let Some(exit) = &mut self.exit else { return };
+        let grace = self.settings.grace;
+        let linger = self.settings.linger.short;
         let kill_at = *exit.kill_at.get_or_insert((now + grace).max(exit.at + linger));
         let was_cut_short = exit.linger_end < exit.at + linger;
+        let waited = exit.linger_end.since(exit.at);
         let (stopping, others): (Vec<_>, Vec<_>) =
             self.job.members().into_iter().partition(|member| member.is_stopping);
         let is_wait_reported = stopping.is_empty()
@@ -71,9 +115,9 @@ impl Supervisor {
             self.notice(if was_cut_short {
                 format!("sent SIGTERM to what the command left running: {names}")
             } else {
-                let linger = text::duration(linger);
+                let waited = text::rounded(waited);
                 format!(
-                    "sent SIGTERM to what still ran {linger} after the command had exited: {names}; --linger sets \
+                    "sent SIGTERM to what still ran {waited} after the command had exited: {names}; --linger sets \
                      this time"
                 )
             });

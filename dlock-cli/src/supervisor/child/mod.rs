@@ -308,7 +308,7 @@ impl Supervisor {
             self.job.signal_command(self.command, signal);
         }
         if is_terminating(signal) {
-            self.last_signal = Some(signal);
+            self.note_termination(signal);
             self.stop_lingering();
         }
     }
@@ -317,12 +317,19 @@ impl Supervisor {
     fn mirror(&mut self, signal: Signal) {
         self.job.mirror(signal, self.callers_group);
         if is_terminating(signal) {
-            self.last_signal = Some(signal);
+            self.note_termination(signal);
             // A command in the caller's group may have handled this signal, and exited, before `dlock` has reported it.
             let came_later = self.exit.as_ref().is_some_and(|exit| self.clock.now() > exit.at + SAME_SIGNAL);
             if came_later || self.has_died_of_last_signal() {
                 self.stop_lingering();
             }
+        }
+    }
+
+    fn note_termination(&mut self, signal: Signal) {
+        self.last_signal = Some(signal);
+        if let Some(exit) = &mut self.exit {
+            exit.expects_work = false;
         }
     }
 
@@ -368,7 +375,7 @@ impl Supervisor {
             && let Some(code) = code
         {
             let status = u8::try_from(code).unwrap_or(SOFTWARE);
-            self.exit = Some(Exit::new(status, self.clock.now(), self.settings.linger));
+            self.exit = Some(Exit::new(status, self.clock.now(), self.settings, self.last_signal.is_some()));
             self.reports.push(Report::Exited(status));
             if self.has_died_of_last_signal() {
                 self.stop_lingering();

@@ -94,7 +94,7 @@ fn url_comes_from_the_first_setting_and_conflicts_are_named() {
 fn looking_at_locks_names_the_private_file_and_creates_no_other() {
     let user = User::new();
     for command in [&["ls"][..], &["show", "k"]] {
-        expect(ran(user.program(DLOCK).args(command)), 0, &["DLOCK_URL", "dlock/locks.db"]);
+        expect(user.dlock("local:", command), 0, &["dlock/locks.db"]);
         expect(user.dlock(&format!("local:{}", user.path("typo.db").display()), command), 0, &["does not exist"]);
         assert!(!user.path("typo.db").exists());
     }
