@@ -5,8 +5,8 @@ use dlocks::{HolderInfo, LockInfo};
 use std::io::{self, Write};
 use std::time::{Duration, SystemTime};
 
-pub(crate) const KEPT_BY_COMMAND: &str = "its dlock has died, but a process of the command still has the file open; end \
-                                          that process, or run `dlock break` if it is only a daemon";
+pub(crate) const KEPT_BY_COMMAND: &str = "its dlock has died, but a process of the command still has the file open; \
+                                          end that process, or run `dlock break` if it is only a daemon";
 
 /// Formats a duration. Longer durations are rounded more coarsely.
 pub(crate) fn duration(duration: Duration) -> String {

@@ -103,7 +103,8 @@ impl Hold<'_> {
             deadline = leases.first_deadline(taken.settings) => deadline.map_err(|cause| taken.lost(cause))?,
             number = signals.terminated() => {
                 let status = exit::of_signal(number);
-                return Ok(Outcome { status, has_started: false, was_told_to_end: true, leftovers: Leftovers::Finished });
+                let leftovers = Leftovers::Finished;
+                return Ok(Outcome { status, has_started: false, was_told_to_end: true, leftovers });
             }
         };
         let mut variables = environment::for_command(self.store, &taken.named, &taken.outer).to_vec();
