@@ -50,8 +50,8 @@ fn each_argument_that_takes_a_url_hides_its_secrets() {
         "--prefix shop cron /dev/null --url URL",
         "move URL LOCAL",
         "move LOCAL URL",
-        "move --switch move:URL|LOCAL",
-        "--url move:LOCAL|URL jobs",
+        "move --switch move:URL|LOCAL?token_offset=9000000000000000",
+        "--url move:LOCAL|URL&token_offset=9000000000000000 jobs",
     ] {
         // The server never answers, so the command stays.
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
