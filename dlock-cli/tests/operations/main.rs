@@ -21,10 +21,15 @@ mod exporter;
 mod guides;
 mod jobs;
 mod manners;
+mod many_ids;
 mod mixes;
 mod move_command;
 mod move_permissions;
 mod nesting;
+mod old_url;
+#[cfg(feature = "sql")]
+mod own_authority;
+mod own_connect;
 mod pipelines;
 #[cfg(feature = "exporter")]
 mod prometheus;

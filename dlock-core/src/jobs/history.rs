@@ -70,6 +70,7 @@ async fn all_notes(locks: Locks, prefix: String) -> Result<Vec<Result<(LockKey, 
             let job = ledger.orders.as_ref().map(|orders| LockKey::new(&orders.job)).transpose()?;
             match job {
                 Some(job) => jobs.entry(job).or_default().orders = ledger.orders.take(),
+                None if ledger.page.is_some() && ledger.is_empty() => {}
                 None => jobs.entry(name).or_default().ledger = ledger,
             }
             Ok(())

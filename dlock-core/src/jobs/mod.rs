@@ -27,6 +27,7 @@
 //! | `history` | shows the runs |
 //! | `steer` | pauses, resumes, retries and forgets a job |
 //! | `notes` | reads and changes a job's notes |
+//! | `recall` | finds an old id in the job's archive, and writes the ids that leave its note |
 //! | `shared` | what the jobs of one client tell each other |
 //! | `report` | events and metrics |
 
@@ -46,6 +47,7 @@ mod outlook;
 pub(crate) mod overlap;
 pub(crate) mod period;
 mod plan;
+mod recall;
 mod report;
 mod rules;
 mod runner;

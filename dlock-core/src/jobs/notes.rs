@@ -1,15 +1,18 @@
-//! [`JobNotes`]: reads and changes the two notes of one job: its runs, and its orders.
+//! [`JobNotes`]: reads and changes the notes of one job: its runs, its orders, and its archive.
 
+use super::recall::Recall;
 use crate::backend::{Note, NoteStore};
 use crate::client::store::Store;
 use crate::flow::limiter::Class;
 use crate::flow::retry::Stake;
+use crate::types::archive::{Archive, Notes};
 use crate::types::ledger::Ledger;
+use crate::types::note::name_beside;
 use crate::types::orders::Orders;
 use crate::{Effect, Error, ErrorKind, LockKey, Moment, Result};
+use async_trait::async_trait;
 use std::sync::Arc;
 
-/// The name of the orders begins like that of the job, so that the same rights and the same listings cover both.
 const ORDERS: &str = "/dlock-orders";
 
 /// A client that loses more races for a note in a row pauses, as after an outage.
@@ -21,6 +24,8 @@ pub(super) struct JobNotes {
     /// The key of the job's lock, with the prefix.
     pub(super) name: LockKey,
     class: Class,
+    /// The clones of one call share it.
+    recall: Arc<Recall>,
 }
 
 /// What to do with a changed ledger, and the answer for the caller.
@@ -37,14 +42,14 @@ pub(super) fn notes_of(store: &Store) -> Result<&dyn NoteStore> {
     })
 }
 
-/// FNV-1a. The result is stored, so it must never change.
-pub(super) fn stable_hash(text: &str) -> u64 {
-    text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3))
-}
-
 impl JobNotes {
     pub(super) fn new(store: Arc<Store>, name: LockKey) -> Self {
-        Self { store, name, class: Class::Notes }
+        Self { store, name, class: Class::Notes, recall: Arc::default() }
+    }
+
+    /// The same notes for one call. Each ledger that it reads has the success of this id, however old that is.
+    pub(super) fn for_id(self, id: &str) -> Self {
+        Self { recall: Arc::new(Recall::of(id)), ..self }
     }
 
     /// The same notes for the holder of the job's lock, whose requests don't wait behind those of standbys (rule K5).
@@ -62,11 +67,21 @@ impl JobNotes {
     }
 
     fn of_orders(&self) -> Result<Self> {
-        let name = self.name.as_str();
-        let end = if self.has_long_name() { format!("~{:016x}{ORDERS}", stable_hash(name)) } else { ORDERS.to_owned() };
-        let kept = (0..=Note::MAX_NAME_BYTES - end.len()).rev().find_map(|length| name.get(..length));
-        let name = LockKey::new(format!("{}{end}", kept.unwrap_or_default()))?;
-        Ok(Self { store: self.store.clone(), name, class: self.class })
+        let name = LockKey::new(name_beside(&self.name, ORDERS, 0))?;
+        Ok(Self { class: self.class, ..Self::new(self.store.clone(), name) })
+    }
+
+    fn archive(&self, ledger: &Ledger) -> Archive<'_> {
+        Archive::of(self, &self.name, ledger)
+    }
+
+    /// Frees the space of the archived runs that `ledger` has forgotten.
+    pub(super) async fn clear_archive(&self, ledger: &Ledger) -> Result<()> {
+        if !ledger.has_forgotten_many() {
+            return Ok(());
+        }
+        let archive = self.archive(ledger);
+        self.store.retry(Stake::Nothing, self.in_op_timeout()).run(|| archive.clear()).await
     }
 
     async fn ask<T>(&self, effect: Effect, request: impl Future<Output = Result<T>>) -> Result<T> {
@@ -75,13 +90,14 @@ impl JobNotes {
     }
 
     async fn try_read(&self) -> Result<(Option<Note>, Ledger)> {
-        let note = self.ask(Effect::NotApplied, notes_of(&self.store)?.read_note(&self.name)).await?;
+        let note = self.read_note(&self.name).await?;
         let mut ledger = Ledger::of(note.as_ref())?;
         self.store.jobs().complete(&self.name, &mut ledger);
+        self.recall.complete(self.archive(&ledger), &mut ledger).await?;
         Ok((note, ledger))
     }
 
-    async fn read_note(self) -> Result<Ledger> {
+    async fn read_ledger(self) -> Result<Ledger> {
         let calls = self.store.calls.clone();
         let read = calls.call(async move {
             let last_retry = self.in_op_timeout() - self.store.settings.op_timeout / 2;
@@ -91,11 +107,11 @@ impl JobNotes {
     }
 
     pub(super) async fn read(&self) -> Result<Ledger> {
-        self.clone().read_note().await.map_err(|error| self.store.in_context(error, "read the runs of", &self.name))
+        self.clone().read_ledger().await.map_err(|error| self.store.in_context(error, "read the runs of", &self.name))
     }
 
     pub(super) async fn read_orders(&self) -> Result<Orders> {
-        let ledger = self.of_orders()?.read_note().await;
+        let ledger = self.of_orders()?.read_ledger().await;
         Ok(ledger
             .map_err(|error| self.store.in_context(error, "read the runs of", &self.name))?
             .orders
@@ -119,9 +135,8 @@ impl JobNotes {
                 Decision::Leave(answer) => return Ok(answer),
                 Decision::Write(answer) => answer,
             };
-            let text = ledger.into_text();
-            let swap = notes_of(&self.store)?.swap_note(&self.name, note.as_ref(), &text);
-            if self.ask(Effect::Unknown, swap).await? {
+            self.recall.make_room(self.archive(&ledger), &ledger).await?;
+            if self.swap_note(&self.name, note.as_ref(), &ledger.into_text()).await? {
                 return Ok(answer);
             }
         }
@@ -142,5 +157,16 @@ impl JobNotes {
     ) -> Result<T> {
         let new = || Orders::for_job(&self.name);
         self.of_orders()?.change(|ledger| decide(ledger.orders.get_or_insert_with(new))).await
+    }
+}
+
+#[async_trait]
+impl Notes for JobNotes {
+    async fn read_note(&self, name: &LockKey) -> Result<Option<Note>> {
+        self.ask(Effect::NotApplied, notes_of(&self.store)?.read_note(name)).await
+    }
+
+    async fn swap_note(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<bool> {
+        self.ask(Effect::Unknown, notes_of(&self.store)?.swap_note(name, expected, text)).await
     }
 }

@@ -17,7 +17,7 @@ impl Job {
     /// replaces the reason and the end of the first.
     ///
     /// A spawned job waits meanwhile. Other calls fail with [`Paused`](ErrorKind::Paused), unless they are
-    /// [forced](Self::force) or the work is done. Clients of releases without this method ignore a pause.
+    /// [forced](Self::force) or the work is done.
     ///
     /// # Cancel safety
     /// Cancel-safe: a call that has started is completed in the background, as long as the runtime runs.
@@ -90,8 +90,8 @@ impl Job {
         self.order("retry", retry).await
     }
 
-    /// Deletes the job's run history, so that the next call runs the work and the job is no longer reported as missed
-    /// or overdue. Returns `false` if the store has no such job.
+    /// Deletes the job's run history and all its ids, so that the next call runs the work and the job is no longer
+    /// reported as missed or overdue. Returns `false` if the store has no such job.
     ///
     /// A run in progress continues, but its result is not recorded. A paused job stays paused.
     ///
@@ -109,9 +109,10 @@ impl Job {
             let forget = notes.change(|ledger| {
                 had_runs.fetch_or(!ledger.is_empty(), Ordering::Relaxed);
                 ledger.forget();
-                Ok(if had_runs.load(Ordering::Relaxed) { Decision::Write(()) } else { Decision::Leave(()) })
+                let ledger = ledger.clone();
+                Ok(if had_runs.load(Ordering::Relaxed) { Decision::Write(ledger) } else { Decision::Leave(ledger) })
             });
-            forget.await?;
+            let forgotten = forget.await?;
             let retire = |ledger: &Ledger, orders: &mut Orders, now| {
                 let has_plan = orders.active_plan().is_some() || orders.owed_by_retired().is_some();
                 if has_plan {
@@ -121,7 +122,10 @@ impl Job {
             };
             let had_plan = give_order(&notes, retire).await;
             notes.store.jobs().start_afresh(&notes.name);
-            Ok(had_plan? || had_runs.into_inner())
+            let had_plan = had_plan?;
+            // Also without runs, so that a second call finishes what an interrupted one has left.
+            notes.clear_archive(&forgotten).await?;
+            Ok(had_plan || had_runs.into_inner())
         })
         .await
     }

@@ -2,8 +2,10 @@
 
 use super::pair::{Pair, Side, both};
 use crate::backend::{Note, NoteStore};
+use crate::types::archive::{self, Archive};
 use crate::types::ledger::Ledger;
 use crate::types::note::{MOVE_KEYS, decode};
+use crate::types::refusals::Refusals;
 use crate::{Effect, Error, ErrorKind, LockKey, Result};
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
@@ -24,11 +26,11 @@ impl Side {
     }
 }
 
-/// The text that says all that both stores know.
+/// The text that says all that both stores know. It may be too long for a note.
 fn merge(old: Option<&str>, new: Option<&str>) -> Option<String> {
     let Some((old, new)) = old.zip(new).filter(|(old, new)| old != new) else { return old.or(new).map(str::to_owned) };
     Some(match (decode::<Ledger>(old), decode::<Ledger>(new)) {
-        (Ok(old), Ok(new)) => old.merge(new).into_text(),
+        (Ok(old), Ok(new)) => old.merge(new).into_whole_text(),
         // The caller must see what it can't read, so that it does not overwrite it (rule E8).
         (Ok(_), Err(_)) => new.to_owned(),
         (Err(_), _) => old.to_owned(),
@@ -51,17 +53,30 @@ impl Pair {
     async fn carry(&self, name: &LockKey) -> Result<bool> {
         loop {
             let (old, new) = self.read_both(name).await?;
-            let Some(text) = merge(text_of(old.as_ref()), text_of(new.as_ref())) else { return Ok(true) };
+            let Some(mut text) = merge(text_of(old.as_ref()), text_of(new.as_ref())) else { return Ok(true) };
             let is_there = text_of(new.as_ref()) == Some(&text);
             if !is_there && new.is_some() {
                 // What this client can't read, it can't merge.
-                decode::<Ledger>(&text).map_err(|error| self.old.blame(error).during("copy", Some(name)))?;
+                let merged = decode(&text).map_err(|error| self.old.blame(error).during("copy", Some(name)))?;
+                text = self.fit(name, merged).await?;
             }
             if is_there || self.new.read(self.read_by(), self.new.notes()?.swap_note(name, new.as_ref(), &text)).await?
             {
                 return Ok(text_of(old.as_ref()) == Some(&text));
             }
         }
+    }
+
+    /// Returns a text that fits into a note. The ids that find no room in it go to the archive (rule N9).
+    async fn fit(&self, name: &LockKey, mut merged: Ledger) -> Result<String> {
+        let archive = Archive::of(self, name, &merged);
+        for run in merged.leaving() {
+            archive.add(run).await?;
+        }
+        if let Some(page) = &mut merged.page {
+            archive.pass_down(name, page).await?;
+        }
+        Ok(merged.into_text())
     }
 
     /// Carries all notes over, because a switch applies to every prefix. A user with fewer rights carries those under
@@ -90,12 +105,27 @@ impl Pair {
     }
 }
 
+#[async_trait]
+impl archive::Notes for Pair {
+    async fn read_note(&self, name: &LockKey) -> Result<Option<Note>> {
+        NoteStore::read_note(self, name).await
+    }
+
+    async fn swap_note(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<bool> {
+        self.clock.reply_by(self.read_by(), Effect::Unknown, NoteStore::swap_note(self, name, expected, text)).await
+    }
+}
+
 /// The version of a merged note is this, as JSON: the text and the version in each store.
 type Halves = [Option<(String, String)>; 2];
 
 #[async_trait]
 impl NoteStore for Pair {
     async fn read_note(&self, name: &LockKey) -> Result<Option<Note>> {
+        if *name == Refusals::name()? {
+            // A client of both stores excludes the clients of either.
+            return Ok(None);
+        }
         let (old, new) = self.read_both(name).await?;
         let text = merge(text_of(old.as_ref()), text_of(new.as_ref()));
         let halves: Halves = [old, new].map(|note| note.map(|note| (note.text, note.version)));

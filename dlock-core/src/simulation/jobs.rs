@@ -3,15 +3,27 @@
 use super::call::Call;
 use super::chance::{below, one_in, pick, up_to};
 use super::model::{Model, Rule};
+use super::notes::Texts;
 use super::work::KEYS;
 use super::world::{Process, Url, World};
-use crate::{Error, ErrorKind, Held, Job, JobGuard, JobOutcome, JobRun, Lock, Moment, Result};
+use crate::{Error, ErrorKind, Held, Job, JobGuard, JobOutcome, JobRun, Lock, LockKey, Moment, Result, locked};
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
 pub(super) const PERIOD: Duration = Duration::from_secs(5);
 /// How long a healthy link needs at most to record a run.
 const RECORDING: Duration = Duration::from_millis(250);
+
+/// The ids that may have succeeded before the simulation, oldest first.
+const EARLIER_IDS: Range<u64> = 100..100 + Job::REMEMBERED_IDS as u64;
+/// Calls ask only for this many of them, which the first successes move to the archive.
+const ARCHIVED_IDS: u64 = 3;
+
+pub(super) fn store_earlier_ids(texts: &Texts) {
+    let run = |id| format!(r#"{{"n":{id},"a":{id},"s":"succeeded","t":{id},"f":0,"o":"{id}","d":1}}"#);
+    let text = format!(r#"{{"v":1,"runs":[{}]}}"#, Vec::from_iter(EARLIER_IDS.rev().map(run)).join(","));
+    locked(texts).extend(KEYS.iter().map(|key| (LockKey::new(*key).unwrap(), text.clone())));
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Occasion {
@@ -22,6 +34,10 @@ pub(super) enum Occasion {
 impl Occasion {
     pub(super) fn period_at(time: SystemTime) -> u64 {
         time.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs() / PERIOD.as_secs()
+    }
+
+    fn is_earlier(self) -> bool {
+        matches!(self, Self::Id(id) if EARLIER_IDS.contains(&id))
     }
 
     fn select(self, job: Job) -> Job {
@@ -68,6 +84,8 @@ impl Call {
         // Some callers are late.
         let due = self.clock().wall() - up_to(pick(&[1, 8_000]));
         let occasion = pick(&[Occasion::Id(below(3)), Occasion::Period(Occasion::period_at(due))]);
+        let is_earlier = self.world.has_earlier_ids && one_in(5);
+        let occasion = if is_earlier { Occasion::Id(EARLIER_IDS.start + below(ARCHIVED_IDS)) } else { occasion };
         let task = Task { lock: self.lock(pick(KEYS)), occasion, is_forced: one_in(10) };
         let mut job = self.process.locks.job(&task.lock);
         // A caller that is neither late nor near the next period need not name its time.
@@ -101,7 +119,8 @@ impl Call {
 
     /// Does what a blocking program does, whose work can't be dropped.
     async fn begin_job(&self, task: &Task, job: &Job) -> Result<JobOutcome<()>> {
-        let limit = task.lock.0.wait_at_most.map_or(Duration::MAX, |limit| limit + self.requests(8));
+        let for_archive = if self.world.has_earlier_ids { 3 } else { 0 };
+        let limit = task.lock.0.wait_at_most.map_or(Duration::MAX, |limit| limit + self.requests(8 + for_archive));
         super::faults::outlast_lease(&self.world, &self.process);
         let guard: JobGuard = match self.wait(self.within(limit, job.begin())).await?.ran() {
             Ok(guard) => guard,
@@ -126,6 +145,9 @@ impl Call {
                 let what = format_args!("call {} runs for {:?} instead of {period}", self.number, held.scheduled_at());
                 model.violation(Rule::RunCountsForItsPeriod, what);
             }
+        }
+        if task.occasion.is_earlier() && !task.is_forced {
+            model.violation(Rule::BodyRunsOnce, format_args!("call {} repeats {:?}", self.number, task.occasion));
         }
         if !task.is_forced && !model.dead.contains(&self.process.id) && !model.broken.contains(&held.holder()) {
             let earlier = model.successes.iter_mut().filter(|success| success.covers(held.name(), task.occasion));
@@ -154,7 +176,7 @@ impl Call {
         self.world.model().meet(Rule::OnlyDoneWorkIsSkipped);
         let is_it =
             |success: &Success| success.covers(&task.lock.0.key, task.occasion) && success.held.token() == run.token;
-        if task.is_forced || !self.world.model().successes.iter().any(is_it) {
+        if task.is_forced || !(task.occasion.is_earlier() || self.world.model().successes.iter().any(is_it)) {
             self.violation(Rule::OnlyDoneWorkIsSkipped, format_args!("got {run:?}"));
         }
     }
@@ -169,6 +191,12 @@ impl World {
             let confirmed = model.successes.iter().filter(|success| success.is_confirmed);
             confirmed.map(|success| (success.call, success.held.clone(), success.occasion)).collect()
         };
+        let earlier = if self.has_earlier_ids { ARCHIVED_IDS } else { 0 };
+        for (key, id) in KEYS.iter().flat_map(|key| (0..earlier).map(move |id| (*key, EARLIER_IDS.start + id))) {
+            if Occasion::Id(id).select(locks.job(key)).done().await.unwrap().is_none() {
+                self.model().violation(Rule::JobStaysDone, format_args!("the URL {url:?} lacks the id {id} of {key}"));
+            }
+        }
         for (call, held, occasion) in confirmed {
             let job = occasion.select(locks.job(held.name()));
             let run = job.history().await.unwrap().runs.into_iter().find(|run| run.token == held.token());

@@ -58,6 +58,8 @@ pub(super) struct World {
     pub(super) table: Arc<Mutex<Table>>,
     pub(super) server: Arc<Mutex<Server>>,
     notes: [Texts; 2],
+    /// Whether each job begins with a full history, so that new ids move old ones to its archive.
+    pub(super) has_earlier_ids: bool,
     /// The processes in which tasks begin their calls.
     pub(super) processes: Mutex<Vec<Process>>,
     /// Also those that have been replaced.
@@ -113,6 +115,12 @@ impl World {
         model.note(format_args!("{settings:?}"));
         let night = settings.night.clone().unwrap_or(Moment::MIN..Moment::MIN);
         let busy_until = clock.now() + settings.busy + night.end.since(night.start);
+        let notes: [Texts; 2] = Default::default();
+        let has_earlier_ids = one_in(3);
+        if has_earlier_ids {
+            let is_in_sessions = matches!(settings.stores, Stores::Sessions | Stores::SessionsToRecords);
+            super::jobs::store_earlier_ids(&notes[usize::from(is_in_sessions)]);
+        }
         Self {
             hosts,
             operator,
@@ -121,7 +129,8 @@ impl World {
             is_fault_spent: AtomicBool::new(false),
             table: Arc::new(Mutex::new(Table::new(one_in(4).then(|| pick(work::KEYS)), settings.has_gates))),
             server: Arc::new(Mutex::new(Server::new(one_in(2)))),
-            notes: Default::default(),
+            notes,
+            has_earlier_ids,
             processes: Mutex::default(),
             all_processes: Mutex::default(),
             url: Mutex::new(if settings.has_move() && one_in(2) { Url::Both } else { Url::Old }),

@@ -1,5 +1,6 @@
 //! [`Ledger`]: the text of a job's note, and the rules for changing it. It does no I/O.
 
+use super::archive::Page;
 use super::job_run::JobStatus;
 use super::note::{Note, decode, encode};
 use super::orders::Orders;
@@ -12,7 +13,7 @@ use std::time::{Duration, SystemTime};
 
 /// How many runs the history shows, if they fit.
 const RECENT_RUNS: usize = 20;
-/// This many ids of the greatest length fit into a note.
+/// This many ids of the greatest length fit into a note. Older successes are in the archive.
 pub(crate) const REMEMBERED_IDS: usize = 32;
 pub(crate) const MAX_ID_BYTES: usize = 100;
 /// More than a note has runs.
@@ -119,8 +120,8 @@ pub(crate) struct Run {
     /// ended.
     #[serde(rename = "b", skip_serializing_if = "Option::is_none")]
     pub(crate) before: Option<Tally>,
-    /// In place of `duration`, if such a run was interrupted. To an earlier release, its work has then never started
-    /// (rule N7).
+    /// In place of `duration`, if such a run was interrupted. A stored run with `duration` uses an attempt, and one
+    /// with this field does not (rule N7).
     #[serde(rename = "i", skip_serializing_if = "Option::is_none")]
     pub(crate) interrupted_after: Option<u64>,
     /// The job's period as text. Only the run for the latest period keeps it.
@@ -203,6 +204,12 @@ pub(crate) struct Ledger {
     /// Only in the job's second note, which has no runs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) orders: Option<Orders>,
+    /// Only in the notes of the job's archive, which have no runs.
+    #[serde(rename = "done", skip_serializing_if = "Option::is_none")]
+    pub(crate) page: Option<Page>,
+    /// See [`forgotten_until`](Self::forgotten_until). Only a merge sets it.
+    #[serde(rename = "forgotten_until", skip_serializing_if = "Option::is_none")]
+    forgotten_until: Option<u64>,
 }
 
 impl Ledger {
@@ -299,6 +306,46 @@ impl Ledger {
 
     pub(crate) fn forget(&mut self) {
         self.erased.extend(self.runs.drain(..).map(|run| run.number));
+        self.forgotten_until = None;
+    }
+
+    /// The newest success of each id, newest first.
+    fn done_ids(&self) -> impl Iterator<Item = &Run> {
+        let mut ids = BTreeSet::new();
+        self.successes().filter(move |run| run.id().is_some_and(|id| ids.insert(id)))
+    }
+
+    /// Only the successes before this number may be missing from the ledger. `None` if it has them all. No field says
+    /// that the job has an archive, because release 12 would drop that field.
+    pub(crate) fn archived_before(&self) -> Option<u64> {
+        self.done_ids().nth(REMEMBERED_IDS - 1).map(|run| run.number)
+    }
+
+    /// The successes that must be in the archive before this ledger is written. A run makes room when it begins, so
+    /// that nothing delays the record of its success.
+    pub(crate) fn leaving(&self) -> Vec<&Run> {
+        let is_beginning = self.runs.first().is_some_and(|run| run.state == RunState::Running && run.id().is_some());
+        self.done_ids().skip(REMEMBERED_IDS - usize::from(is_beginning)).collect()
+    }
+
+    pub(crate) fn add_archived(&mut self, success: Run) {
+        self.runs.push(success);
+    }
+
+    /// The archive's runs up to this number are forgotten. So one write forgets them all, also a write of release 12.
+    pub(crate) fn forgotten_until(&self) -> u64 {
+        self.forgotten_until.unwrap_or_else(|| self.last_forgotten())
+    }
+
+    /// Whether so many runs were forgotten that the archive may have some.
+    pub(crate) fn has_forgotten_many(&self) -> bool {
+        self.erased.len() >= REMEMBERED_IDS
+    }
+
+    /// Whether the other store has forgotten only runs of its own, such as a trial, while this one has older runs.
+    fn has_runs_unknown_to(&self, other: &Self) -> bool {
+        self.runs.iter().any(|run| run.number <= other.forgotten_until())
+            && !self.runs.iter().any(|run| other.erased.contains(&run.number))
     }
 
     /// The number of the newest forgotten run, or zero.
@@ -312,7 +359,12 @@ impl Ledger {
 
     /// All that either ledger knows (rule M6).
     pub(crate) fn merge(mut self, other: Self) -> Self {
+        let limits = [self.forgotten_until(), other.forgotten_until()];
+        let is_separate = self.has_runs_unknown_to(&other) || other.has_runs_unknown_to(&self);
+        let forgotten_until = if is_separate { limits[0].min(limits[1]) } else { limits[0].max(limits[1]) };
         self.erased.extend(other.erased);
+        self.forgotten_until = (forgotten_until != self.last_forgotten()).then_some(forgotten_until);
+        self.page = self.page.into_iter().chain(other.page).reduce(Page::merge);
         self.runs.extend(other.runs);
         self.runs.retain(|run| !self.erased.contains(&run.number));
         // A run's own end knows more than its successor does.
@@ -368,10 +420,8 @@ impl Ledger {
 
     /// The runs without which the job could be repeated, or would not be reported as overdue.
     fn essential(&self) -> BTreeSet<(u32, FencingToken)> {
-        let mut ids = BTreeSet::new();
-        let for_ids = self.successes().filter(|run| matches!(&run.occasion, Some(Occasion::Id(id)) if ids.insert(id)));
         let others = [self.runs.first(), self.successes().next(), self.deciding_period()];
-        for_ids.take(REMEMBERED_IDS).chain(others.into_iter().flatten()).map(Run::identity).collect()
+        self.done_ids().take(REMEMBERED_IDS).chain(others.into_iter().flatten()).map(Run::identity).collect()
     }
 
     /// The newest counted attempt of each period or id that is not done.
@@ -385,8 +435,13 @@ impl Ledger {
         counted.filter(is_newest).take(REMEMBERED_IDS).map(Run::identity).collect()
     }
 
-    /// The text of the note. The oldest runs make room: an essential one gives up its label, and any other goes. Those
-    /// that count attempts go last.
+    /// A text for a reader, which loses no successful id, and so may be too long for a note.
+    pub(crate) fn into_whole_text(self) -> String {
+        if self.done_ids().count() > REMEMBERED_IDS { encode(&self) } else { self.into_text() }
+    }
+
+    /// The text of the note. The caller has archived the runs that are [`leaving`](Self::leaving). The oldest runs make
+    /// room: an essential one gives up its label, and any other goes. Those that count attempts go last.
     pub(crate) fn into_text(mut self) -> String {
         let essential = self.essential();
         let mut wanted = &essential | &self.counting();
@@ -486,7 +541,14 @@ mod tests {
         old.begin(&run(1, id(1), RunState::Succeeded));
         new.begin(&Run { started: 1_900_000_000_000, ..run(2, id(2), RunState::Succeeded) });
         new.forget();
-        assert!(old.merge(new).done(&id(1)).is_some());
+        let merged = old.clone().merge(new);
+        assert!(merged.done(&id(1)).is_some());
+        let text = merged.into_text();
+        assert!(text.ends_with(r#","forgotten_until":0}"#), "{text}");
+        let mut merged: Ledger = decode(&text).unwrap();
+        assert_eq!(old.clone().merge(merged.clone()).forgotten_until(), 0);
+        merged.forget();
+        assert_eq!(old.merge(merged).forgotten_until(), 1_900_000_000_000);
     }
 
     #[test]

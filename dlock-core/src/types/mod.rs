@@ -1,5 +1,6 @@
 //! The value types that all modules share.
 
+pub(crate) mod archive;
 pub(crate) mod diagnosis;
 pub(crate) mod error;
 pub(crate) mod fork;
@@ -18,6 +19,7 @@ pub(crate) mod note;
 pub(crate) mod op_timeout;
 pub(crate) mod orders;
 pub(crate) mod overlap;
+pub(crate) mod refusals;
 pub(crate) mod span;
 pub(crate) mod tls_mismatch;
 pub(crate) mod ttl;

@@ -16,6 +16,7 @@ mod leaders;
 mod leaving;
 #[cfg(feature = "calendar")]
 mod lines;
+mod many_ids;
 mod moves;
 #[cfg(feature = "calendar")]
 mod period_ends;
@@ -35,6 +36,8 @@ mod twice;
 mod unclosed;
 mod unknown_errors;
 mod watched;
+#[cfg(feature = "calendar")]
+mod zones;
 
 use dlock_core::memory::Memory;
 use dlock_core::{Clock, Error, ErrorKind, Locks};

@@ -3,7 +3,7 @@
 use async_trait::async_trait;
 use dlock_core::backend::{Attempt, Capabilities, LockBackend, Note, NoteStore, Request};
 use dlock_core::memory::Memory;
-use dlock_core::{Clock, HolderId, LockInfo, LockKey, Result};
+use dlock_core::{Clock, Error, ErrorKind, HolderId, LockInfo, LockKey, Result};
 use futures_core::stream::BoxStream;
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,6 +15,8 @@ pub(crate) struct Watched {
     /// The clock of the client, which may be a little ahead of the store's.
     pub(crate) clock: Clock,
     pub(crate) requests: Arc<AtomicUsize>,
+    /// How many more notes the client writes before it fails as if it had crashed.
+    pub(crate) writes_left: Arc<AtomicUsize>,
     /// How much of tokio's time passes before a note is written.
     pub(crate) write_delay: Duration,
     /// The same for a request for a lock.
@@ -28,6 +30,7 @@ impl Watched {
             memory: memory.another_client(),
             clock: memory.clock(),
             requests: Arc::default(),
+            writes_left: Arc::new(AtomicUsize::new(usize::MAX)),
             write_delay: Duration::ZERO,
             lock_delay: Duration::ZERO,
             after_first_note: Mutex::default(),
@@ -109,6 +112,9 @@ impl NoteStore for Watched {
     }
 
     async fn swap_note(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<bool> {
+        if self.writes_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_err() {
+            return Err(Error::new(ErrorKind::Unavailable, "the client has crashed"));
+        }
         if !self.write_delay.is_zero() {
             tokio::time::sleep(self.write_delay).await;
         }
