@@ -66,8 +66,8 @@ impl Locks {
 /// Work whose runs the store records: see [`Locks::job`]. Without a period or an id, each call runs it.
 ///
 /// The history has the last 20 runs, or fewer if long labels and ids fill its 8 kB. The attempts of up to 32 further
-/// ids stay while they fit. Even a [forgotten](Self::forget) job leaves up to 2 kB in the store, so don't create a job
-/// per request.
+/// ids stay while they fit, and each successful id stays until you [forget](Self::forget) the job. Even then, a job
+/// leaves up to 2 kB in the store, so don't create a job per request.
 #[derive(Clone, Debug)]
 #[must_use = "a `Job` does nothing until you run it"]
 #[non_exhaustive]
@@ -135,7 +135,7 @@ impl JobOutcome<JobGuard> {
 impl Job {
     /// The maximum length of an id, in bytes.
     pub const MAX_ID_BYTES: usize = ledger::MAX_ID_BYTES;
-    /// How many of its most recent successful ids a job remembers. An older id runs again.
+    /// How many successful ids the [history](Self::history) shows. The job also remembers all older ones.
     pub const REMEMBERED_IDS: usize = ledger::REMEMBERED_IDS;
 
     /// Runs the job at the times of a cron expression, or at the start of each [`Period`]. Use it with
@@ -202,8 +202,8 @@ impl Job {
     /// Runs the work unless it has succeeded for this id, such as the version of a schema. White space and quotes
     /// around it are ignored.
     ///
-    /// A job runs one id at a time, so calls for other ids wait. It remembers only the last 32 ids. For the ids of
-    /// requests, use an idempotency key in your database instead.
+    /// A job runs one id at a time, so calls for other ids wait. It remembers each success until you
+    /// [forget](Self::forget) the job.
     pub fn once_for(mut self, id: impl AsRef<str>) -> Self {
         self.id = Some(bare(id.as_ref()).to_owned());
         self
@@ -435,7 +435,10 @@ impl Job {
     }
 
     fn call_with(&self, time: SystemTime, select: fn(&Period, Millis) -> Result<Span>) -> Result<JobCall> {
-        let notes = self.notes()?;
+        let notes = match &self.id {
+            Some(id) if !self.is_forced => self.notes()?.for_id(id),
+            _ => self.notes()?,
+        };
         if self.lock.0.mode != Some(Mode::Exclusive) || self.lock.0.at_least.is_some_and(|time| !time.is_zero()) {
             return Err(Error::invalid_config("a job needs an exclusive lock without at_least; remove that setting"));
         }
