@@ -6,6 +6,7 @@ use super::calendar::{self, Unit};
 use super::schedule::Schedule;
 use crate::input::parse_duration;
 use crate::types::ledger::{Millis, Occasion, millis};
+use crate::types::note::stable_hash;
 use crate::types::span::Span;
 use crate::user_input::bare;
 use crate::{Error, Result};
@@ -78,7 +79,7 @@ impl Period {
     /// From the first day of a month to its last.
     pub const MONTH: Self = Self(Length::Calendar(Unit::Months(1), None));
 
-    /// Follows a time zone such as `Europe/Berlin` or `UTC`. Name one if the machines' local zones may differ.
+    /// Follows a time zone such as `Europe/Berlin` or `UTC`. The default is each machine's local zone.
     ///
     /// # Errors
     /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the zone is unknown, or if the period is a duration.
@@ -104,6 +105,16 @@ impl Period {
             return true;
         }
         matches!(self.0, Length::Union(_))
+    }
+
+    /// Whether a stored period is this unit of the calendar, in any time zone.
+    #[cfg_attr(not(feature = "calendar"), expect(unused_variables))]
+    pub(super) fn has_unit_of(&self, stored: &str) -> bool {
+        #[cfg(feature = "calendar")]
+        if let Length::Calendar(unit, _) = self.0 {
+            return stored.split_once('|').and_then(|(times, _)| Unit::named(times)) == Some(unit);
+        }
+        false
     }
 
     /// Whether the user wrote `@weekly`.
@@ -244,7 +255,7 @@ impl Period {
 }
 
 fn shortened(text: String) -> String {
-    if text.len() > MAX_TEXT_BYTES { format!("{:016x}", super::notes::stable_hash(&text)) } else { text }
+    if text.len() > MAX_TEXT_BYTES { format!("{:016x}", stable_hash(&text)) } else { text }
 }
 
 fn checked(length: Duration) -> Result<Duration> {

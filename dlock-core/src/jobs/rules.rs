@@ -118,20 +118,27 @@ impl Rules {
             None
         } else if run.started.saturating_add(lead(wanted.length())) >= wanted.start {
             Some(Counts::AsStartedSince)
-        } else if self.is_nearest(wanted.start, own) {
+        } else if self.follows_times_like(run) && self.is_nearest(wanted.start, own) {
             Some(Counts::AsNearest)
         } else {
             None
         }
     }
 
+    /// Whether the start of this caller's period can be compared with that of the run's. A caller of `day` that is not
+    /// spawned comes at any time of the day, so only the same day in another time zone stands in for its own.
+    fn follows_times_like(&self, run: &Run) -> bool {
+        let Some(period) = &self.period else { return false };
+        period.is_schedule()
+            || self.replica.is_some()
+            || run.times.as_deref().is_some_and(|times| period.has_unit_of(times))
+    }
+
     /// Whether `time` is this schedule's nearest time to the start of a run's period, and at most half of that period
     /// after it. A tie counts, or two schedules that run side by side would both run.
     fn is_nearest(&self, time: Millis, of_run: Span) -> bool {
         let Some(period) = &self.period else { return false };
-        // A caller of `day` that is not spawned comes at any time of the day.
-        let has_scheduled_times = period.is_schedule() || self.replica.is_some();
-        if !has_scheduled_times || time - of_run.start > of_run.length() / 2 {
+        if time - of_run.start > of_run.length() / 2 {
             return false;
         }
         period.span_at(time - 1).is_ok_and(|before| !before.is_nearer_to_start(of_run.start))
