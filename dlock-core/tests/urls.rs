@@ -363,14 +363,23 @@ async fn silent_pipe_does_not_block_the_runtime_and_a_retry_gets_its_content() {
 }
 
 #[tokio::test]
-async fn ignored_login_and_ignored_selection_of_locks_cause_a_warning() {
+async fn backend_refuses_a_selection_of_locks_that_it_would_ignore() {
+    for (text, word) in [("prefix=shop", "parameter prefix"), ("prefx=shop", "prefx"), ("primry=main", "primry")] {
+        let error = driver_of(&CACHE).translate(&url(&format!("redis://h?{text}"))).unwrap_err();
+        assert!(error.kind() == dlock_core::ErrorKind::InvalidConfig && error.to_string().contains(word), "{error}");
+    }
+    for text in ["memory:?prefix=shop", "move:memory:a?prefix=shop|memory:b?prefix=shop&token_offset=9000000000000000"]
+    {
+        let error = stores().connect_backend(&url(text)).await.unwrap_err();
+        assert!(error.to_string().contains("LocksBuilder::prefix"), "{error}");
+        stores().connect_backend(&url(text).with_prefix_handled()).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn ignored_login_causes_a_warning() {
     events::take();
-    let translated = driver_of(&CACHE).translate(&url("redis://h?prefix=shop")).unwrap();
-    assert!(events::warnings().concat().contains("parameter prefix"));
-    driver_of(&CACHE).translate(&url("redis://h?primry=main")).unwrap();
-    assert!(events::warnings().concat().contains("primry is ignored"));
-    stores().connect_backend(&url("memory:?prefix=shop")).await.unwrap();
-    assert!(events::warnings().concat().contains("parameter prefix"));
+    let translated = driver_of(&CACHE).translate(&url("redis://h?prefix=shop").with_prefix_handled()).unwrap();
 
     let memory = |_| async { Ok(std::sync::Arc::new(dlock_core::memory::Memory::new()) as _) }.boxed();
     Registry::new().with(Driver::from_table(&TREE, memory)).connect("zk://me:hunter2@h").await.unwrap();

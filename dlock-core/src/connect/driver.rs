@@ -189,12 +189,11 @@ impl Driver {
     /// are kept.
     ///
     /// A [`Registry`](crate::Registry) does this before it connects. A backend that can also connect without a registry
-    /// calls this method first. Translating a URL again changes nothing. The method logs a warning for each
-    /// parameter that should select the locks, but has no effect without a registry.
+    /// calls this method first. Translating a URL again changes nothing.
     ///
     /// # Errors
     /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the driver rejects a parameter, or if two parts of the URL
-    /// disagree.
+    /// disagree. Also if a parameter should select the locks, but has no effect without a registry, such as `prefix`.
     pub fn translate(&self, url: &StoreUrl) -> Result<StoreUrl> {
         if url.stores.is_some() || url.param(TOKEN_OFFSET).is_some() {
             return Err(Error::invalid_config(
@@ -213,11 +212,11 @@ impl Driver {
             let selecting = self.table.iter().flat_map(|table| table.parameters).filter(|own| own.selects_locks);
             let meant = hints::mistyped(name, selecting.map(|own| own.name).chain(["prefix"]));
             if name == "prefix" {
-                warn_of_ignored_prefix(url);
+                refuse_prefix(url)?;
             } else if let Some(meant) = meant.filter(|_| !self.knows(name)) {
-                tracing::warn!(
-                    "the parameter {name} is ignored, but {meant} would select other locks; check its spelling"
-                );
+                return Err(Error::invalid_config(format!(
+                    "the parameter {name} is unknown, but {meant} would select other locks; check its spelling"
+                )));
             }
         }
         Ok(translated)
@@ -378,14 +377,15 @@ pub(super) async fn read_pipes(url: &StoreUrl, answer_by: Moment) -> Result<Vec<
     Ok(pipes)
 }
 
-/// Only a client applies `prefix`. Obeying it in a backend would separate new programs from released ones.
-pub(super) fn warn_of_ignored_prefix(url: &StoreUrl) {
-    if url.param("prefix").is_some_and(|prefix| !prefix.is_empty()) {
-        tracing::warn!(
-            "a backend ignores the URL's parameter prefix, so it does not exclude the clients that obey it; connect \
-             with dlocks::connect, or move the prefix from the URL to LocksBuilder::prefix"
-        );
+/// Only a client applies `prefix`. A backend of release 12 ignores it, so one that obeyed it would hold other locks.
+pub(super) fn refuse_prefix(url: &StoreUrl) -> Result<()> {
+    if url.spelling.is_prefix_handled || url.param("prefix").is_none_or(str::is_empty) {
+        return Ok(());
     }
+    Err(Error::invalid_config(
+        "a backend can't apply the URL's parameter prefix, so it would not exclude the clients that do; connect with \
+         dlocks::connect, or move the prefix from the URL to LocksBuilder::prefix",
+    ))
 }
 
 impl fmt::Debug for Driver {

@@ -107,6 +107,16 @@ impl StoreUrl {
         self.spelling.is_read_only
     }
 
+    /// Marks the URL for a caller that passes its `prefix` to [`LocksBuilder::prefix`](crate::LocksBuilder::prefix),
+    /// or that takes no lock. Without this mark, a backend refuses a URL with a prefix, because only a client applies
+    /// it. The mark is not part of the URL's text.
+    #[must_use]
+    pub fn with_prefix_handled(&self) -> Self {
+        let mut url = self.clone();
+        url.spelling.is_prefix_handled = true;
+        url
+    }
+
     pub(crate) fn op_timeout(&self) -> Result<Duration> {
         op_timeout::checked(self.duration("op_timeout")?.unwrap_or(op_timeout::OP_TIMEOUT))
     }
