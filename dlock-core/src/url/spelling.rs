@@ -28,6 +28,8 @@ pub(crate) struct Spelling {
     pub(crate) is_read_only: bool,
     /// See [`Risk::waive_at_connect`](super::risks::Risk::waive_at_connect).
     pub(crate) waives_risks_at_connect: bool,
+    /// See [`StoreUrl::with_prefix_handled`].
+    pub(crate) is_prefix_handled: bool,
     /// Whether a [`Driver`](crate::backend::Driver) has replaced other clients' names by its own.
     pub(crate) is_translated: bool,
 }
