@@ -42,6 +42,7 @@ pub(crate) async fn move_store(store: &StoreArgs, args: MoveArgs) -> Result<Exit
     }
     let plan = StoreMove::prepare(&store.context.registry, &old.url, &new.url).await.map_err(about_the_stores)?;
     let plan = plan.for_prefix(store.prefix.clone());
+    let plan = if args.force { plan.refusing_nobody() } else { plan };
     if !has_offset {
         let separator = if new.shown.contains('?') { '&' } else { '?' };
         new.shown = format!("{}{separator}token_offset={}", new.shown, plan.token_offset());
@@ -77,9 +78,10 @@ pub(crate) async fn move_store(store: &StoreArgs, args: MoveArgs) -> Result<Exit
     done.map(|()| ExitCode::SUCCESS)
 }
 
-/// The offsets with which other moves from the old URL have been switched. Release 3 keeps its switch only as a lock.
+/// The offsets with which other moves from the old URL have been switched. A stored switch may be only a lock.
 async fn other_switches(store: &StoreArgs, old: &StoreUrl, plan: &StoreMove) -> Result<Vec<String>, Failure> {
-    let backend = store.context.registry.connect_backend(&dlocks::__private::Risk::waive_at_connect(old)).await?;
+    let url = dlocks::__private::Risk::waive_at_connect(old).with_prefix_handled();
+    let backend = store.context.registry.connect_backend(&url).await?;
     let found = switches::stored(&*backend, dlocks::Config::op_timeout_of(old)?).await;
     let _ = backend.close().await;
     let from = switches::offset_of(old);
@@ -144,6 +146,7 @@ async fn check(plan: &StoreMove, store: &StoreArgs, args: &MoveArgs, [old, new]:
     let secrets = if both.contains(HIDDEN) { "\nIn each URL, put back what *** hides.\n" } else { "" };
     let stores = diagnosis.version.unwrap_or_default();
     let prefix = store.prefix.as_ref().map(|prefix| format!("--prefix={} ", quoted(prefix))).unwrap_or_default();
+    let refused = refused_clients(plan, store);
     let steps = format!(
         "Locks work in both stores: {stores}. {state}
 
@@ -152,6 +155,8 @@ async fn check(plan: &StoreMove, store: &StoreArgs, args: &MoveArgs, [old, new]:
      DLOCK_URL={both}
 
 2. When no client has the old URL any more, make the switch. It can't be undone.
+   From then on, the old store gives no lock to new clients {refused}, even if they are another program's.
+   If such a program stays there, add --force. Repeating the switch with --force or --prefix also lifts this refusal.
 
      dlock {prefix}move --switch {old} {new}
 
@@ -162,6 +167,15 @@ async fn check(plan: &StoreMove, store: &StoreArgs, args: &MoveArgs, [old, new]:
     );
     text::print(&steps.lines().map(|line| text::printable(line) + "\n").collect::<String>())?;
     Ok(())
+}
+
+/// The prefix of the clients that move.
+fn prefix_of<'a>(plan: &'a StoreMove, store: &'a StoreArgs) -> Option<&'a str> {
+    store.prefix.as_deref().or(plan.both().param("prefix")).filter(|prefix| !prefix.is_empty())
+}
+
+fn refused_clients(plan: &StoreMove, store: &StoreArgs) -> String {
+    prefix_of(plan, store).map_or_else(|| "without a prefix".to_owned(), |prefix| format!("with the prefix {prefix:?}"))
 }
 
 fn print_json(plan: &StoreMove, [old, new]: [&Named; 2], is_switched: bool) -> Result<(), Failure> {
@@ -177,8 +191,7 @@ fn print_json(plan: &StoreMove, [old, new]: [&Named; 2], is_switched: bool) -> R
 }
 
 async fn switch(plan: &StoreMove, store: &StoreArgs, args: &MoveArgs, stores: [&Named; 2]) -> Result<(), Failure> {
-    let prefix = store.prefix.as_deref().or(plan.both().param("prefix")).filter(|prefix| !prefix.is_empty());
-    let prefix = prefix.map_or_else(String::new, |prefix| format!("{prefix}/"));
+    let prefix = prefix_of(plan, store).map_or_else(String::new, |prefix| format!("{prefix}/"));
     if !args.force && !plan.is_switched().await? {
         let is_running = |holder: &HolderInfo| !holder.is_finished_job() && !holder.is_ticket();
         let mut locks = plan.only_in_old_store(&prefix).await?;

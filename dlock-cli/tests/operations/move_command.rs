@@ -243,8 +243,9 @@ fn switch_in_the_note_stops_a_second_offset_and_warns_the_programs_that_took_par
     let steps = Steps::of(&old.url, &new.url);
     let warns = |prefix| {
         let run = dlock(&["--url", &old.url, "--prefix", prefix, "run", "k", "--", "true"]).output().unwrap();
-        assert!(run.status.success());
-        String::from_utf8_lossy(&run.stderr).contains("locks have moved from this store")
+        let is_warned = String::from_utf8_lossy(&run.stderr).contains("locks have moved from this store");
+        assert_eq!(run.status.success(), !is_warned);
+        is_warned
     };
     for (prefix, expected) in [("shop", [true, false]), ("mail", [true, true])] {
         succeeds(&["--prefix", prefix, "move", "--switch", &steps.both]);

@@ -1,5 +1,5 @@
 //! Moves locks to another store while clients keep running. `docs/guides/change-the-store.md` describes the steps, and
-//! `docs/internals/RULES.md` the rules M1 to M6.
+//! `docs/internals/RULES.md` the rules M1 to M7.
 //!
 //! | module | job |
 //! |---|---|
@@ -11,6 +11,7 @@
 //! | `notes` | keeps each job's note in both stores |
 //! | `pair` | the two stores, and whether the switch was made |
 //! | `switches` | the note in which a store remembers its moves |
+//! | `stragglers` | makes the old store refuse the clients that still have its URL |
 //! | `offset` | adds `token_offset` to the tokens of a store |
 
 mod acquisition;
@@ -24,5 +25,6 @@ pub(crate) mod offset;
 mod pair;
 mod permissions;
 pub(crate) mod plan;
+mod stragglers;
 mod switches;
 mod view;

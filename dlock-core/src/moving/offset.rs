@@ -1,9 +1,10 @@
 //! [`OffsetBackend`]: adds the URL parameter `token_offset` to every fencing token of a store.
 
-use crate::backend::{NoteStore, Parked};
+use crate::backend::{Note, NoteStore, Parked};
+use crate::types::refusals::Refusals;
 use crate::{
-    Attempt, Capabilities, Clock, Deadline, Diagnosis, FencingToken, HolderId, Lease, LockBackend, LockInfo, LockKey,
-    Moment, Release, Request, Result,
+    Attempt, Capabilities, Clock, Deadline, Diagnosis, Error, ErrorKind, FencingToken, HolderId, Lease, LockBackend,
+    LockInfo, LockKey, Moment, Release, Request, Result,
 };
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
@@ -16,6 +17,8 @@ use std::time::Duration;
 pub(crate) struct OffsetBackend {
     inner: Arc<dyn LockBackend>,
     offset: Offset,
+    /// Whether a client reads the notes, and not a move.
+    is_for_client: bool,
 }
 
 impl fmt::Debug for OffsetBackend {
@@ -50,7 +53,16 @@ impl Offset {
 
 impl OffsetBackend {
     pub(crate) fn wrap(inner: Arc<dyn LockBackend>, offset: u64) -> Arc<dyn LockBackend> {
-        if offset == 0 { inner } else { Arc::new(Self { inner, offset: Offset(offset) }) }
+        if offset == 0 { inner } else { Arc::new(Self { inner, offset: Offset(offset), is_for_client: false }) }
+    }
+
+    /// Like [`wrap`](Self::wrap), but shows only the refusals that concern this offset (rule M7).
+    pub(crate) fn for_client(inner: Arc<dyn LockBackend>, offset: u64) -> Arc<dyn LockBackend> {
+        Arc::new(Self { inner, offset: Offset(offset), is_for_client: true })
+    }
+
+    fn inner_notes(&self) -> Result<&dyn NoteStore> {
+        self.inner.notes().ok_or_else(|| Error::new(ErrorKind::Unsupported, "this store keeps no notes"))
     }
 
     fn attempt(&self, attempt: Attempt) -> Result<Attempt> {
@@ -121,7 +133,8 @@ impl LockBackend for OffsetBackend {
     }
 
     fn notes(&self) -> Option<&dyn NoteStore> {
-        self.inner.notes()
+        let notes = self.inner.notes()?;
+        Some(if self.is_for_client { self } else { notes })
     }
 
     fn longest_parking(&self) -> Duration {
@@ -158,6 +171,27 @@ impl LockBackend for OffsetBackend {
     #[cfg(unix)]
     fn liveness_fd(&self) -> Option<std::os::fd::OwnedFd> {
         self.inner.liveness_fd()
+    }
+}
+
+#[async_trait]
+impl NoteStore for OffsetBackend {
+    async fn read_note(&self, name: &LockKey) -> Result<Option<Note>> {
+        match self.inner_notes()?.read_note(name).await? {
+            Some(note) if *name == Refusals::name()? => {
+                let own = Refusals::of(Some(&note))?.seen_with(self.offset.0);
+                Ok(Some(Note::new(own.into_text(), note.version)))
+            }
+            note => Ok(note),
+        }
+    }
+
+    async fn swap_note(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<bool> {
+        self.inner_notes()?.swap_note(name, expected, text).await
+    }
+
+    fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {
+        futures_util::stream::iter(self.inner.notes().map(|notes| notes.list_notes(prefix))).flatten().boxed()
     }
 }
 

@@ -145,7 +145,7 @@ impl Pair {
         both(old, new).map(|_| false)
     }
 
-    /// Finds the switch in one store: as a note, or as the lock that earlier releases write.
+    /// Finds the switch in one store: as a note, or as a lock, which is all that some stored switches have.
     pub(super) async fn mark_in(&self, side: &Side, answer_by: Moment) -> Result<Option<Mark>> {
         let lock = side.on_own_keys(Access::Read, side.backend.inspect(&self.switch_key));
         let note = side.on_own_keys(Access::Read, Switches::read(&*side.backend));

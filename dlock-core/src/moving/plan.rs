@@ -51,6 +51,7 @@ pub struct StoreMove {
     both: StoreUrl,
     new: StoreUrl,
     prefix: Option<String>,
+    refuses_old_url: bool,
 }
 
 /// The result of [`StoreMove::switch`].
@@ -80,7 +81,7 @@ impl StoreMove {
     pub async fn prepare(registry: &Registry, old: &StoreUrl, new: &StoreUrl) -> Result<Self> {
         StoreUrl::check_move(old, new)?;
         let op_timeout = Config::op_timeout_of(old)?.max(Config::op_timeout_of(new)?);
-        let mut new = new.clone();
+        let mut new = registry.described(new.clone())?;
         let [old_side, new_side] = connect_sides(registry, &[old, &new].map(Risk::waive_at_connect)).await?;
         let checked = async {
             check_different(&old_side, &new_side, op_timeout).await?;
@@ -97,7 +98,7 @@ impl StoreMove {
         }
         let both = StoreUrl::of_move(old.clone(), new.clone())?;
         let pair = MovingBackend::connect(registry, &both, [old.clone(), new.clone()]).await?.0;
-        let plan = Self { pair, prefix: both.param("prefix").map(str::to_owned), both, new };
+        let plan = Self { pair, prefix: both.param("prefix").map(str::to_owned), both, new, refuses_old_url: true };
         if !plan.is_switched().await? {
             plan.check_headroom(token)?;
         }
@@ -109,14 +110,21 @@ impl StoreMove {
     pub(crate) fn between([old, new]: [Arc<dyn LockBackend>; 2], offset: u64, op_timeout: Duration) -> Result<Self> {
         let new = Side::new(super::offset::OffsetBackend::wrap(new, offset));
         let pair = Arc::new(Pair::new(Side::old(old), new, [0, offset], op_timeout)?);
-        Ok(Self { pair, both: "memory:".parse()?, new: "memory:".parse()?, prefix: None })
+        Ok(Self { pair, both: "memory:".parse()?, new: "memory:".parse()?, prefix: None, refuses_old_url: true })
     }
 
-    /// Names the prefix of clients that set it outside their URL. Only they are then warned of an outdated URL.
+    /// Names the prefix of clients that set it outside their URL. Only they are then refused with the old URL.
     #[doc(hidden)]
     #[must_use]
     pub fn for_prefix(self, prefix: Option<String>) -> Self {
         Self { prefix: prefix.or(self.prefix), ..self }
+    }
+
+    /// Makes the [switch](Self::switch) refuse no client that has the old URL, because another program keeps using it.
+    /// If the switch was made before, repeating it lifts its refusal.
+    #[must_use]
+    pub fn refusing_nobody(self) -> Self {
+        Self { refuses_old_url: false, ..self }
     }
 
     /// The offsets of all switches from the old URL that its note has.
@@ -179,6 +187,9 @@ impl StoreMove {
     /// because resources reject the tokens of such a client from now on. A switch can't be undone, but it can be made
     /// again. The call also copies the runs of all jobs to the new store.
     ///
+    /// A client that starts later with the old URL and the same prefix gets no lock, unless you call
+    /// [`refusing_nobody`](Self::refusing_nobody).
+    ///
     /// # Cancel safety
     /// If the future is dropped, the switch may have been made. Call `switch` again.
     ///
@@ -192,8 +203,10 @@ impl StoreMove {
         }
         let prefix = self.prefix.as_deref().filter(|prefix| !prefix.is_empty());
         pair.carry_notes(prefix).await.map_err(|error| error.during("copy the runs of the jobs", None))?;
-        // All releases see the lock, so they switch at the same moment.
+        // The lock comes first, so that all clients switch at the same moment.
         let switch = self.switch_as_lock().await?;
+        let refused = self.update_refusals(prefix).await;
+        refused.map_err(|error| error.with_effect(Effect::Unknown).during("make the switch", None))?;
         for (side, is_new) in [(&pair.new, true), (&pair.old, false)] {
             let mark = match pair.mark_in(side, pair.read_by()).await? {
                 Some(mark) => mark,
@@ -206,6 +219,15 @@ impl StoreMove {
             added.map_err(|error| error.with_effect(Effect::Unknown).during("make the switch", None))?;
         }
         Ok(switch)
+    }
+
+    async fn update_refusals(&self, prefix: Option<&str>) -> Result<()> {
+        self.pair.admit_returning_clients().await?;
+        if self.refuses_old_url {
+            self.pair.refuse_old_url(prefix, &self.new).await
+        } else {
+            self.pair.admit_old_url().await
+        }
     }
 
     async fn switch_as_lock(&self) -> Result<Switch> {

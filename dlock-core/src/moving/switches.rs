@@ -65,6 +65,11 @@ impl Switches {
         self.switches.iter().find(|switch| switch.offsets == offsets).map(|switch| switch.mark)
     }
 
+    /// Whether the note has this switch with exactly this prefix.
+    pub(super) fn has(&self, offsets: [u64; 2], prefix: Option<&str>) -> bool {
+        self.switches.iter().any(|switch| switch.offsets == offsets && switch.prefix.as_deref() == prefix)
+    }
+
     /// The offsets with which locks have left the store, from its own `offset`.
     pub(super) fn left_with(&self, offset: u64) -> impl Iterator<Item = u64> {
         self.switches
@@ -99,7 +104,7 @@ impl Switches {
 impl Locks {
     /// Says why this client's `url` is out of date after a [move](crate::StoreMove), with one read. `None` if it is
     /// not, or if the store does not tell. A URL with `token_offset=0` states that its program took part in no
-    /// move.
+    /// move. Unlike the refusal of a lock, this also covers a missing `token_offset`, and other prefixes.
     ///
     /// # Cancel safety
     /// Cancel-safe.

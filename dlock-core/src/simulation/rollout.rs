@@ -37,6 +37,10 @@ pub(super) async fn move_locks(world: Arc<World>) {
     world.model().note("the switch is made");
     plan.backend().close().await.unwrap();
     world.check_that_jobs_stay_done(Url::New).await;
+    let straggler = world.client(world.operator.clone(), Url::Old).locks;
+    let refusal = straggler.lock("straggler").try_acquire().await.unwrap_err();
+    assert_eq!(refusal.kind(), crate::ErrorKind::InvalidConfig, "{refusal}");
+    straggler.close().await.unwrap();
     let plan = world.store_move(world.links(&world.operator));
     while !plan.only_in_old_store("").await.unwrap().is_empty() {
         world.sleep(Duration::ZERO).await;

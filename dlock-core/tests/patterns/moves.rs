@@ -2,7 +2,7 @@
 
 use crate::jobs::runs;
 use dlock_core::memory::Memory;
-use dlock_core::{Config, Locks, Registry, StoreMove, StoreUrl};
+use dlock_core::{Config, ErrorKind, Locks, Registry, StoreMove, StoreUrl};
 
 async fn connect(url: &StoreUrl) -> Locks {
     Registry::new().connect_with(&Config::new(url.clone())).await.unwrap()
@@ -56,4 +56,82 @@ async fn unreadable_note_does_not_replace_the_runs_in_the_new_store() {
     assert!(locks.backend().notes().unwrap().swap_note(&name, None, r#"{"v":2}"#).await.unwrap());
     assert_eq!(prepare(&old, &new).await.switch().await.unwrap_err().kind(), dlock_core::ErrorKind::Unsupported);
     assert!(!runs(&job).await);
+}
+
+/// Asks in each way in which a program can connect and lock.
+async fn is_refused(url: &str) -> bool {
+    let parsed: StoreUrl = url.parse().unwrap();
+    let registry = Registry::new();
+    let mut answers = Vec::new();
+    for waits in [false, true] {
+        let mut lazy = Config::new(parsed.clone());
+        lazy.lazy = Some(true);
+        let backend = registry.connect_backend(&parsed.with_prefix_handled()).await.unwrap();
+        let built = Locks::builder(backend).prefix(parsed.param("prefix").unwrap_or_default()).build().unwrap();
+        for locks in [connect(&parsed).await, registry.connect_with(&lazy).await.unwrap(), built] {
+            let lock = locks.lock("k");
+            let taken = if waits { lock.acquire().await.map(drop) } else { lock.try_acquire().await.map(drop) };
+            if let Err(error) = &taken {
+                let text = error.to_string();
+                assert!(error.kind() == ErrorKind::InvalidConfig && text.contains("--force"), "{text}");
+                assert!(text.contains("have moved from this store to memory:"), "{text}");
+            }
+            answers.push(taken.is_err());
+            locks.close().await.unwrap();
+            assert!(!connect(&parsed).await.inspect("k").await.unwrap().is_held());
+        }
+    }
+    assert!(answers.iter().all(|answer| *answer == answers[0]), "{url}: {answers:?}");
+    answers[0]
+}
+
+async fn prepare_texts(old: &str, new: &str) -> StoreMove {
+    prepare(&old.parse().unwrap(), &new.parse().unwrap()).await
+}
+
+#[tokio::test]
+async fn only_the_old_url_with_the_prefix_of_the_switch_gets_no_lock() {
+    for (name, moved, other) in [("plain", "ttl=30s", "prefix=mail"), ("prefixed", "prefix=shop", "ttl=30s")] {
+        let old = format!("memory:{name}-old?{moved}");
+        let plan = prepare_texts(&old, &format!("memory:{name}-new?{moved}")).await;
+        assert!(!is_refused(&old).await);
+        drop(plan.switch().await.unwrap());
+        assert!(is_refused(&old).await);
+        let others = [
+            format!("memory:{name}-old?{other}"),
+            format!("{old}&token_offset=0"),
+            // The way back if the new store is lost.
+            format!("{old}&token_offset=9000000000000000"),
+            plan.both().to_string(),
+            plan.new_url().to_string(),
+        ];
+        for url in others {
+            assert!(!is_refused(&url).await, "{url}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn repeated_switch_lifts_its_refusal_for_good() {
+    let old = "memory:lifted?token_offset=5";
+    let new = prepare_texts(old, "memory:lifted-new").await.new_url().to_string();
+    let plan = async || prepare_texts(old, &new).await;
+    drop(plan().await.switch().await.unwrap());
+    assert!(is_refused(old).await && !is_refused("memory:lifted").await);
+    drop(plan().await.refusing_nobody().switch().await.unwrap());
+    drop(plan().await.switch().await.unwrap());
+    assert!(!is_refused(old).await);
+}
+
+#[tokio::test]
+async fn move_back_admits_the_first_url_again() {
+    let there = prepare_texts("memory:first", "memory:second").await;
+    drop(there.switch().await.unwrap());
+    let back = prepare(there.new_url(), &"memory:first".parse().unwrap()).await;
+    assert!(!is_refused(&back.both().to_string()).await);
+    drop(back.switch().await.unwrap());
+    assert!(is_refused(&there.new_url().to_string()).await);
+    for url in ["memory:first".to_owned(), back.both().to_string(), back.new_url().to_string()] {
+        assert!(!is_refused(&url).await, "{url}");
+    }
 }
