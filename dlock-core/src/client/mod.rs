@@ -10,6 +10,7 @@
 //! | `entries` | limits the requests for one key |
 //! | `acquisition` | waits in the store's queue for one lease |
 //! | `store` | sends each request when the limiter has a slot for it |
+//! | `moved` | refuses the lock if it has moved to another store |
 //! | `lazy` | connects the backend at its first use |
 //!
 //! The other modules end a hold, or serve several steps:
@@ -49,6 +50,7 @@ pub(crate) mod leaving;
 pub(crate) mod lingering;
 pub(crate) mod machine;
 pub(crate) mod metrics;
+mod moved;
 mod parking;
 pub(crate) mod queue;
 pub(crate) mod runtime;

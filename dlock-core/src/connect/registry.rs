@@ -1,7 +1,7 @@
 //! [`Registry`]: the backends that a program can connect to.
 
 use super::config::Config;
-use super::driver::{read_pipes, warn_of_ignored_prefix};
+use super::driver::{read_pipes, refuse_prefix};
 use crate::client::lazy::LazyBackend;
 use crate::client::runtime::ClientRuntime;
 use crate::memory::Memory;
@@ -9,6 +9,7 @@ use crate::moving::{self, backend::MovingBackend, offset::OffsetBackend};
 use crate::types::location::Location;
 use crate::url::hints;
 use crate::url::table::{PathKind, StoreTable};
+use crate::url::two_stores::TOKEN_OFFSET;
 use crate::{Error, ErrorKind, LockBackend, Locks, Moment, Result, StoreUrl};
 use futures_util::FutureExt;
 use std::path::Path;
@@ -79,7 +80,7 @@ impl Registry {
         self.described(StoreUrl::parse_file(path.as_ref(), &self.tables())?)
     }
 
-    fn described(&self, mut url: StoreUrl) -> Result<StoreUrl> {
+    pub(crate) fn described(&self, mut url: StoreUrl) -> Result<StoreUrl> {
         if let Some([old, new]) = url.stores.take().map(|stores| *stores) {
             url.stores = Some(Box::new([self.described(old)?, self.described(new)?]));
         } else if let Some(driver) = self.driver_of(url.scheme()) {
@@ -171,6 +172,13 @@ impl Registry {
         builder.settings.awaits_credentials = lazy.is_some() && super::credentials::can_change(self, &url);
         let locks = builder.build_on(runtime, lazy).map_err(|error| url.without_doubtful_parts(error))?;
         locks.0.store.location.get_or_init(|| url.location());
+        if locks.0.is_connected() && !url.is_read_only() {
+            let store = locks.0.store.clone();
+            let answer_by = store.clock.now() + store.settings.op_timeout;
+            let read = async move { Ok(store.read_refusal(answer_by).await.is_ok()) };
+            // After a failure, the client reads the note again at its first grant.
+            let _is_known = locks.0.store.calls.call(read).await;
+        }
         Ok(locks)
     }
 
@@ -184,8 +192,8 @@ impl Registry {
         &self.drivers
     }
 
-    /// Connects to a store without creating a client. The client's parameters have no effect, so `prefix` causes a
-    /// warning.
+    /// Connects to a store without creating a client. The client's parameters have no effect, so a URL with
+    /// `prefix` is refused: see [`StoreUrl::with_prefix_handled`].
     ///
     /// # Cancel safety
     /// Cancel-safe.
@@ -193,23 +201,30 @@ impl Registry {
     /// # Errors
     /// The same errors as [`Registry::connect_with`].
     pub async fn connect_backend(&self, url: &StoreUrl) -> Result<Arc<dyn LockBackend>> {
-        warn_of_ignored_prefix(url);
+        refuse_prefix(url)?;
         self.connect_stores(url).await
     }
 
     async fn connect_stores(&self, url: &StoreUrl) -> Result<Arc<dyn LockBackend>> {
         match url.stores_of_move() {
             Some(stores) => Ok(Arc::new(Box::pin(MovingBackend::connect(self, url, stores)).await?)),
-            None => self.connect_store(url).await,
+            None if url.param(TOKEN_OFFSET).is_none() => self.connect_driver(url).await,
+            None => {
+                let offset = url.token_offset()?;
+                Ok(OffsetBackend::for_client(self.connect_driver(url).await?, offset))
+            }
         }
     }
 
-    /// Connects to a single store.
+    /// Connects to one store of a move.
     pub(crate) async fn connect_store(&self, url: &StoreUrl) -> Result<Arc<dyn LockBackend>> {
         let offset = url.token_offset()?;
+        Ok(OffsetBackend::wrap(self.connect_driver(url).await?, offset))
+    }
+
+    async fn connect_driver(&self, url: &StoreUrl) -> Result<Arc<dyn LockBackend>> {
         let (driver, url) = self.resolve(url)?;
-        let backend = Box::pin(driver.call("connect", &url, &*driver.connect)).await.map_err(with_reported_address)?;
-        Ok(OffsetBackend::wrap(backend, offset))
+        Box::pin(driver.call("connect", &url, &*driver.connect)).await.map_err(with_reported_address)
     }
 
     /// Waits for the pipes that a URL names, with another limit than `op_timeout`. The next connection gets their
