@@ -24,7 +24,12 @@ pub(crate) struct Tls {
     pub(crate) identity: Option<(String, String)>,
     /// Whether the client checks the server only because channel binding is demanded, which the driver can't do.
     pub(crate) replaces_channel_binding: bool,
+    /// Whether the client checks the server's name only because the driver can't be limited to the named authority.
+    pub(crate) adds_name_check: bool,
 }
+
+/// Parameters whose value is a mode.
+const MODES: [&str; 4] = ["tls", "sslmode", "ssl", "sslaccept"];
 
 /// Parameters that are true or false, with the mode that each value asks for.
 const SWITCHES: &[(&str, Option<Mode>, Option<Mode>)] = &[
@@ -97,16 +102,32 @@ impl Tls {
         }
         // A socket never leaves the machine, and libpq uses no TLS on it.
         if mode == Mode::Disable || (is_socket && (is_postgres(url) || mode == Mode::Prefer)) {
-            return Ok(Self { mode: Mode::Disable, ca: Vec::new(), identity: None, replaces_channel_binding: false });
+            return Ok(Self {
+                mode: Mode::Disable,
+                ca: Vec::new(),
+                identity: None,
+                replaces_channel_binding: false,
+                adds_name_check: false,
+            });
         }
         refuse_ignored_variables(variables, mode)?;
+        let ca = if mode >= Mode::VerifyCa { ca.or_else(|| in_home(variables, ".postgresql/root.crt")) } else { None };
+        // The driver also trusts the system's authorities, which certify anybody under their own name.
+        let adds_name_check = mode == Mode::VerifyCa && ca.is_some() && !is_socket && !says_verify_ca(url);
+        if adds_name_check {
+            mode = Mode::VerifyFull;
+        }
         check_driver(mode)?;
-        let ca = ca.or_else(|| in_home(variables, ".postgresql/root.crt")).filter(|_| mode >= Mode::VerifyCa);
         let options = TlsOptions::from_files(ca.as_deref(), cert.as_deref(), key.as_deref())?;
         files.extend([ca, cert, key].into_iter().flatten().map(PathBuf::from));
         let ca = options.ca_pem().unwrap_or_default().into_bytes();
-        Ok(Self { mode, ca, identity: options.identity_pem()?, replaces_channel_binding })
+        Ok(Self { mode, ca, identity: options.identity_pem()?, replaces_channel_binding, adds_name_check })
     }
+}
+
+/// Whether the URL itself has that word, and not only a setting that other drivers take for it.
+fn says_verify_ca(url: &StoreUrl) -> bool {
+    MODES.iter().any(|name| url.param(name).is_some_and(|value| parse_mode(name, value) == Some(Mode::VerifyCa)))
 }
 
 /// Refuses the variables with which libpq would accept fewer servers than the driver can be made to.
@@ -165,7 +186,7 @@ fn needs_channel_binding(setting: Option<String>, mode: Mode) -> Result<bool> {
 /// The strongest mode that the URL asks for, or else the mode in the environment.
 fn asked_mode(url: &StoreUrl, variables: Variables<'_>) -> Result<Option<Mode>> {
     let mut asked = Vec::new();
-    for name in ["tls", "sslmode", "ssl", "sslaccept"] {
+    for name in MODES {
         let Some(value) = url.param(name) else { continue };
         asked.push(parse_mode(name, value).ok_or_else(|| wrong_mode(&format!("the parameter {name}")))?);
     }
@@ -282,7 +303,8 @@ mod tests {
             let variables = |name: &str| (name == "HOME").then(|| home.path().display().to_string());
             Tls::of(&url, &variables, false, &mut Vec::new()).unwrap().mode
         };
-        assert_eq!(mode(&format!("sslcert={}", file.display())), VerifyCa);
-        assert_eq!([mode("sslmode=require"), mode("tls=require"), mode("")], [VerifyCa, Require, Prefer]);
+        assert_eq!(mode(&format!("sslcert={}", file.display())), VerifyFull);
+        assert_eq!([mode("sslmode=require"), mode("tls=require"), mode("")], [VerifyFull, Require, Prefer]);
+        assert_eq!(mode("sslmode=verify-ca"), VerifyCa);
     }
 }
