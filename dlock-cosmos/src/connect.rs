@@ -113,7 +113,7 @@ impl CosmosStore {
     /// # Errors
     /// The same errors as [`CosmosStore::connect`] with `create=true`.
     pub async fn init(url: &StoreUrl) -> Result<String> {
-        Self::init_with(url, None).await
+        Self::init_with(&url.with_prefix_handled(), None).await
     }
 
     async fn init_with(url: &StoreUrl, own: Option<Fetch>) -> Result<String> {

@@ -143,7 +143,7 @@ impl DynamoStore {
     /// # Errors
     /// The same errors as [`DynamoStore::connect`] with `create=true`.
     pub async fn init(url: &StoreUrl) -> Result<String> {
-        Self::init_with(url, None).await
+        Self::init_with(&url.with_prefix_handled(), None).await
     }
 
     async fn init_with(url: &StoreUrl, own: Option<Own>) -> Result<String> {

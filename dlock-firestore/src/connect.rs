@@ -132,7 +132,7 @@ impl FirestoreStore {
     /// # Errors
     /// The errors of [`FirestoreStore::connect`].
     pub async fn init(url: &StoreUrl) -> Result<String> {
-        Self::init_with(url, None).await
+        Self::init_with(&url.with_prefix_handled(), None).await
     }
 
     async fn init_with(url: &StoreUrl, own: Option<Fetch>) -> Result<String> {

@@ -130,7 +130,7 @@ impl NatsStore {
     /// # Errors
     /// The same errors as for [`connect`](Self::connect) with `create=true`.
     pub async fn init(url: &StoreUrl) -> Result<String> {
-        let (store, is_new) = Self::open(url, true).await?;
+        let (store, is_new) = Self::open(&url.with_prefix_handled(), true).await?;
         let done = if is_new { "created" } else { "found" };
         let StoreInner { connection, settings, .. } = &*store.inner;
         let domain = settings.subjects.domain.clone().or_else(|| connection.domain());

@@ -125,7 +125,7 @@ impl ObjectRecordStore {
     /// # Errors
     /// The same errors as [`ObjectRecordStore::connect`] with `create=true`.
     pub async fn init(url: &StoreUrl) -> Result<String> {
-        Self::init_with(url, None).await
+        Self::init_with(&url.with_prefix_handled(), None).await
     }
 
     async fn init_with(url: &StoreUrl, own: Option<ObjectCredentials>) -> Result<String> {

@@ -111,7 +111,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// # Errors
     /// Fails if the database does not respond within `op_timeout`, or if the user is not allowed to create tables.
     pub async fn init(url: &StoreUrl) -> Result<String> {
-        with_own_pool::<DB>(url)?.init().await
+        with_own_pool::<DB>(&url.with_prefix_handled())?.init().await
     }
 }
 

@@ -143,8 +143,18 @@ pub(crate) fn driver_error(error: &Error) -> Option<&sqlx::Error> {
 
 /// Whether the client has refused the server's certificate.
 pub(crate) fn is_untrusted(error: &Error) -> bool {
-    let Some(sqlx::Error::Io(error)) = driver_error(error) else { return false };
-    matches!(error.get_ref().and_then(|inner| inner.downcast_ref()), Some(rustls::Error::InvalidCertificate(_)))
+    certificate_error(error).is_some()
+}
+
+/// Whether the client has refused the server's certificate only because of its name.
+pub(crate) fn is_for_another_name(error: &Error) -> bool {
+    use rustls::CertificateError::{NotValidForName, NotValidForNameContext};
+    matches!(certificate_error(error), Some(NotValidForName | NotValidForNameContext { .. }))
+}
+
+fn certificate_error(error: &Error) -> Option<&rustls::CertificateError> {
+    let sqlx::Error::Io(error) = driver_error(error)? else { return None };
+    if let rustls::Error::InvalidCertificate(cause) = error.get_ref()?.downcast_ref()? { Some(cause) } else { None }
 }
 
 pub(crate) fn read_only() -> sqlx::Error {

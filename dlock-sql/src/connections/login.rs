@@ -2,7 +2,7 @@
 //! they expire.
 
 use crate::dialect::Dialect;
-use crate::error::is_untrusted;
+use crate::error::{is_for_another_name, is_untrusted};
 use crate::url::environment::environment;
 use crate::url::target::Target;
 use dlock_core::backend::locked;
@@ -18,6 +18,7 @@ pub(crate) struct Login {
     url: StoreUrl,
     address: (String, u16),
     replaces_channel_binding: bool,
+    adds_name_check: bool,
     files: Vec<PathBuf>,
     /// When each file was written, and its size, at the time at which it was last read.
     stamps: Mutex<Vec<Option<(SystemTime, u64)>>>,
@@ -32,6 +33,7 @@ impl Login {
             url: url.clone(),
             address: (target.host.clone(), target.port),
             replaces_channel_binding: target.tls.replaces_channel_binding,
+            adds_name_check: target.tls.adds_name_check,
             // A pipe can be read only once.
             files: target.files.iter().filter(|file| file.is_file()).cloned().collect(),
             stamps: Mutex::default(),
@@ -63,6 +65,12 @@ impl Login {
             return Error::invalid_config(
                 "channel_binding is not supported, so the client checks the server's certificate instead, and does \
                  not trust it; add ca= with a PEM file of its authority, or remove channel_binding",
+            );
+        }
+        if self.adds_name_check && is_for_another_name(&error) {
+            return Error::invalid_config(
+                "the server's certificate is for another name; use a host name that it lists, or for a tunnel or Cloud \
+                 SQL, add tls=verify-ca, which accepts any name, also from the system's authorities",
             );
         }
         // A login without a password may be a token, and the server repeats it.
