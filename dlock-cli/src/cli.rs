@@ -298,7 +298,8 @@ pub(crate) struct MoveArgs {
     /// With --switch: allow a second token_offset for the old store, because you are migrating a different application
     #[arg(long, requires = "switch")]
     pub(crate) separate: bool,
-    /// With --switch: like --separate, and also make the switch while running holders use only the old store
+    /// With --switch: like --separate, but make the switch while running holders use only the old store, and
+    /// refuse no client that has the old URL
     #[arg(long, requires = "switch")]
     pub(crate) force: bool,
     /// Print JSON with the URL of each step

@@ -24,7 +24,7 @@ struct LiveStoreHarness {
 #[async_trait]
 impl Harness for LiveStoreHarness {
     async fn client(&self) -> StoreResult<Arc<dyn LockBackend>> {
-        self.registry.connect_backend(&self.url).await
+        self.registry.connect_backend(&self.url.with_prefix_handled()).await
     }
 
     fn key_prefix(&self) -> String {

@@ -163,7 +163,7 @@ class Locks:
             once_per: The job succeeds once per `"hour"`, `"day"`, `"week"`, `"month"`, or period of this length. With a
                 cron expression, a period lasts from one scheduled time to the next. A new job runs immediately.
             time_zone: The zone of the calendar or schedule, such as `"Europe/Berlin"`. The default is the local zone.
-            once_for: The job succeeds once for this id. It remembers its last 32 ids.
+            once_for: The job succeeds once for this id. It remembers each success until you forget it.
             attempts: The maximum number of attempts per period or id, across all machines. Later calls raise
                 `OutOfAttempts`. Every start counts. By default, only `spawn` has a limit, and counts only failures.
             wait: Waits for a run elsewhere, instead of skipping the job. By default, only a decorated function with an
