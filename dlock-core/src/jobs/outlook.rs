@@ -165,7 +165,7 @@ fn present(timetable: Timetable<'_>) -> Option<(Span, State<'_>)> {
     Some((period, timetable.decide_as_if_resumed(Target::Time(period))))
 }
 
-/// Release 5 stores no schedule with its runs.
+/// A stored run may have no schedule, and then its period must show it.
 pub(super) fn has_schedule(run: &Run, rules: &Rules) -> bool {
     match (&run.times, run.span(), &rules.period) {
         (None, Some(own), Some(period)) => period.span_at(own.start).is_ok_and(|span| span == own),

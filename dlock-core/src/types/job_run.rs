@@ -141,7 +141,7 @@ impl JobHistory {
 }
 
 impl JobRun {
-    /// Every release names the setting in the detail of such a run.
+    /// The stored detail of such a run names the setting.
     fn was_held_too_long(&self) -> bool {
         self.detail.as_ref().is_some_and(|detail| detail.contains(LostCause::MaxHold.as_str()))
     }

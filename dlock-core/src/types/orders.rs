@@ -1,7 +1,6 @@
 //! [`Orders`]: what operators and replicas have decided about a job. It does no I/O.
 //!
-//! The orders have a note of their own, because an earlier release drops unknown fields whenever it records a run (rule
-//! N8).
+//! The orders have a note of their own, and stay there, because stored jobs would otherwise lose their pause (rule N8).
 
 use super::ledger::{Millis, time_at};
 use super::span::Span;
@@ -57,7 +56,7 @@ pub(crate) struct Plan {
     /// No run is due before this time.
     pub(crate) first: Millis,
     /// A time of the earlier schedule that had passed without a run, and that this schedule does not make up for. For
-    /// a removed job, the time that it owes if it returns. Release 6 reads this field only beside `times`.
+    /// a removed job, the time that it owes if it returns.
     pub(crate) dropped: Option<Millis>,
 }
 

@@ -1,12 +1,12 @@
 //! How the ledger keeps the result of a crontab's line with `overlap`. It does no I/O.
 //!
-//! The start of such a run is its success, so that no release repeats it. The command's own result comes later, and is
-//! stored in that success's detail. An earlier release would drop a new field, and refuse a new state.
+//! The start of such a run is its success, so that no replica repeats it. The command's own result comes later, and is
+//! stored in that success's detail. Release 12 would drop a new field, and refuse a new state.
 
 use super::ledger::{Ledger, Run};
 use crate::RunState;
 
-/// The detail of a run that has no result yet. Release 7 looks for exactly this text.
+/// The detail of a run that has no result yet. Stored runs have exactly this text.
 pub const ONLY_STARTED: &str = "only started (overlap); the result is in the replica's log";
 
 /// The beginning of the stored detail for each result. These texts must never change.
@@ -64,7 +64,7 @@ impl Ledger {
         self.successes().find(|run| !run.is_only_started() && !run.has_failed_after_its_start())
     }
 
-    /// The success that the history shows. Release 7 records no results, so a start counts until a run has failed.
+    /// The success that the history shows. A stored start may never get a result, so it counts until a run has failed.
     pub(crate) fn last_success(&self) -> Option<&Run> {
         if self.open_failure().is_some() {
             return self.last_known_success();
