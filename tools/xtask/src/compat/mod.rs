@@ -4,6 +4,7 @@ mod checks;
 mod client;
 mod crontab;
 mod jobs;
+mod many_ids;
 mod moves;
 mod notes;
 mod overlap;
