@@ -26,5 +26,5 @@ mod pair;
 mod permissions;
 pub(crate) mod plan;
 mod stragglers;
-mod switches;
+pub(crate) mod switches;
 mod view;

@@ -2,7 +2,7 @@
 
 use crate::backend::Note;
 use crate::types::note::{MOVE_KEYS, decode, encode};
-use crate::{FencingToken, LockBackend, LockKey, Locks, Result, StoreUrl};
+use crate::{FencingToken, LockBackend, LockKey, Locks, LocksBuilder, Result, StoreUrl};
 use serde::{Deserialize, Serialize};
 use std::time::SystemTime;
 
@@ -99,6 +99,12 @@ impl Switches {
         let otherwise = if offset == 0 { ", and otherwise add token_offset=0" } else { "" };
         Some(format!("{problem}; if your program took part, use the URL of the move's last step{otherwise}"))
     }
+}
+
+/// For the conformance suite, in which the faults and the counts of a case must meet only its own requests.
+pub fn without_move_check(mut builder: LocksBuilder) -> LocksBuilder {
+    builder.settings.checks_for_move = false;
+    builder
 }
 
 impl Locks {

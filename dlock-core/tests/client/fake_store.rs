@@ -362,6 +362,10 @@ impl RecordStore for FakeStore {
 #[async_trait]
 impl NoteStore for FakeStore {
     async fn read_note(&self, name: &LockKey) -> Result<Option<Note>> {
+        // A client checks for a move once. That read would blur the times and counts of its first lock.
+        if name.as_str().starts_with("dlock-move/") {
+            return Ok(None);
+        }
         self.reply(self.reach(name)?.read_note(name).await, Moment::MAX).await
     }
 
