@@ -16,4 +16,6 @@ pub(crate) struct Settings {
     pub(crate) local_window: Duration,
     /// Whether the client is lazy and its credentials can change, so that a spawned candidate retries `Unauthorized`.
     pub(crate) awaits_credentials: bool,
+    /// Whether the client reads whether its locks have left the store (rule M7).
+    pub(crate) checks_for_move: bool,
 }
