@@ -85,7 +85,8 @@ impl CaseContext {
 
     /// Returns settings with which no request times out and no lock expires during a case.
     pub(crate) fn builder(&self, client: Client) -> LocksBuilder {
-        Locks::builder(client).ttl(self.ttl(60_000)).op_timeout(PATIENCE).label("suite")
+        let builder = dlock_core::__private::without_move_check(Locks::builder(client));
+        builder.ttl(self.ttl(60_000)).op_timeout(PATIENCE).label("suite")
     }
 
     pub(crate) async fn proxy(&self) -> Proxy {
