@@ -40,9 +40,9 @@ async fn check_calls(kind: ObjectServerKind) {
     let proxy = Proxy::start(server.port());
     let one = connect(&ObjectServer::url_at(kind, &proxy.address())).await;
     let other = connect(&ObjectServer::url_at(kind, &proxy.address())).await;
-    // To connect, each client needs one read and two or three writes.
+    // To connect, each client needs two or three writes and two reads, of which one checks for a move.
     let (reads, writes) = counted(&proxy);
-    assert!(reads == 2 && (4..=6).contains(&writes), "{reads} reads and {writes} writes to connect twice");
+    assert!(reads == 4 && (4..=6).contains(&writes), "{reads} reads and {writes} writes to connect twice");
     let guard = one.lock("k").acquire().await.unwrap();
     assert_eq!(counted(&proxy), (1, 1), "first acquire of a client");
     guard.release().await.unwrap();

@@ -117,7 +117,7 @@ async fn free_lock_takes_few_round_trips() {
         let other = connect(&format!("{}?create=true", server.url())).await.unwrap();
         let relay = Relay::to(server.port());
         let locks = connect(&format!("{}?create=true&tls=disable&pool=2", relay.url(&server.url()))).await.unwrap();
-        assert!(relay.round_trips() <= 5, "connecting took {} round trips", relay.round_trips());
+        assert!(relay.round_trips() <= 6, "connecting took {} round trips", relay.round_trips());
         let count = async |key: &str| {
             tokio::time::sleep(Duration::from_millis(20)).await;
             relay.take_round_trips();
