@@ -48,7 +48,7 @@ fn redis_that_evicts_any_key_grants_no_lock_but_can_be_read_freed_and_left() {
 fn each_command_warns_of_a_url_from_before_a_move() {
     let [old, new] = [TestStore::redis(), TestStore::local()];
     let steps = Steps::of(&old.url, &new.url);
-    succeeds(&steps.switch());
+    succeeds(&["move", "--switch", "--force", &steps.both]);
     for line in EACH_KIND {
         expect(&old, &format!("dlock {line}"), 0, "move");
     }
