@@ -82,6 +82,8 @@ struct Inner {
     info: Option<LockInfo>,
     lost: Option<LostCause>,
     is_not_set_up: bool,
+    /// Whether the client's locks have left this store (rule M7).
+    has_moved: bool,
     is_passing: bool,
     has_lasted: bool,
     is_of_tls_mismatch: bool,
@@ -120,6 +122,7 @@ impl Error {
             info: None,
             lost: None,
             is_not_set_up: false,
+            has_moved: false,
             is_passing: false,
             has_lasted: false,
             is_of_tls_mismatch: false,
@@ -258,6 +261,11 @@ impl Error {
     /// Whether the backend has reported that its table or bucket does not exist yet. `dlock init` creates it.
     pub fn is_not_set_up(&self) -> bool {
         self.0.is_not_set_up
+    }
+
+    pub(super) fn moved(mut self) -> Self {
+        self.0.has_moved = true;
+        self
     }
 
     /// Records that this error may be transient, although its kind is usually permanent. A call that retries during an
@@ -422,6 +430,11 @@ fn contains_word(text: &str, word: &str) -> bool {
         !text[..start].ends_with(char::is_alphanumeric)
             && !text[start + word.len()..].starts_with(char::is_alphanumeric)
     })
+}
+
+/// Whether the client gets no lock because its URL is from before a move.
+pub fn has_moved(error: &Error) -> bool {
+    error.0.has_moved
 }
 
 impl fmt::Display for Error {
