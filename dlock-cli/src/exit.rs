@@ -60,6 +60,7 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         let code = match error.kind() {
             _ if dlocks::backend::input::is_tls_mismatch(&error) => CONFIG,
+            _ if dlocks::__private::has_moved(&error) => CONFIG,
             // Until the client is connected, `InvalidConfig` means that the store's URL is invalid.
             ErrorKind::InvalidConfig | ErrorKind::Unsupported | ErrorKind::Unauthorized | ErrorKind::Corrupt
                 if matches!(error.operation(), None | Some("connect")) =>

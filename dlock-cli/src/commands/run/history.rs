@@ -65,9 +65,10 @@ pub(super) async fn begin(
 
 pub(super) fn report_done(key: &str, run: &JobRun, plan: &Plan) {
     if !plan.is_quiet() {
+        // An old run has lost its label.
+        let who = if run.label.is_empty() { "it ran".to_owned() } else { format!("{:?} ran it", run.label) };
         messages::queue(&format!(
-            "the job {key:?} is already done: {:?} ran it at {}; --force runs it again",
-            run.label,
+            "the job {key:?} is already done: {who} at {}; --force runs it again",
             text::time(run.started)
         ));
     }
