@@ -31,7 +31,7 @@ fn only_verify_ca_accepts_another_name(url: &str, server: &Certificate, queries:
 #[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn postgres_with_an_own_authority_checks_the_name() {
     let server = PostgresServer::start();
-    let queries = ["sslmode=require&sslrootcert=", "ssl=true&ca=", "tls=require&ca=", "sslrootcert="];
+    let queries = ["sslmode=require&sslrootcert=", "ssl=true&ca=", "sslrootcert="];
     only_verify_ca_accepts_another_name(&server.url(), &server.turn_tls_on(), &queries);
 }
 

@@ -64,11 +64,12 @@ impl Refusals {
     pub(crate) fn error_for(&self, prefix: &str) -> Option<Error> {
         let refusal = self.all.iter().find(|refusal| refusal.offsets[0] == 0 && refusal.prefix == prefix)?;
         let new_url = refusal.new_url.replace(char::is_control, "");
-        Some(Error::invalid_config(format!(
+        let error = Error::invalid_config(format!(
             "the locks have moved from this store to {new_url}, so this client would not exclude their holders; use \
              that URL, or if this program is meant to stay, repeat the move's switch with `dlock move --switch \
              --force OLD NEW`"
-        )))
+        ));
+        Some(error.moved())
     }
 }
 
