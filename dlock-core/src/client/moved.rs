@@ -4,6 +4,7 @@
 //! before a task gets the lock.
 
 use super::store::Store;
+use crate::types::note::STEPS_ENDING;
 use crate::types::refusals::Refusals;
 use crate::{Attempt, Effect, Error, Moment, Request, Result};
 use tokio::sync::OnceCell;
@@ -34,6 +35,8 @@ impl Store {
     ) -> Result<Attempt> {
         match self.move_check.get() {
             Some(None) => return attempt.await,
+            // A ticket already holds its lock, and must be able to end.
+            _ if request.key().as_str().ends_with(STEPS_ENDING) => return attempt.await,
             Some(Some(refusal)) => return Err(refusal.clone()),
             None => {}
         }

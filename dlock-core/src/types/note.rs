@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 
 /// The beginning of the keys and names that a move uses for itself.
 pub(crate) const MOVE_KEYS: &str = "dlock-move/";
+/// The end of the key that the steps of a ticket hold (rule P6).
+pub(crate) const STEPS_ENDING: &str = "/dlock-steps";
 
 /// A short text that a store keeps under a name, without expiry. dlock records a job's runs and a move's switch in
 /// notes.
