@@ -7,11 +7,11 @@ use super::borrowed::Borrowed;
 use super::{Ticket, key_for, used_up};
 use crate::flow::limiter::Class;
 use crate::types::label;
+use crate::types::note::STEPS_ENDING;
 use crate::{Effect, Error, ErrorKind, Lock, LockGuard, LockKey, Locks, Moment, Result};
 use std::sync::Arc;
 use std::time::Duration;
 
-const ENDING: &str = "/dlock-steps";
 /// An adopter that has waited for this long begins to keep the ticket alive.
 const SHORT_WAIT: Duration = Duration::from_millis(250);
 
@@ -180,8 +180,8 @@ impl Locks {
     /// this client.
     fn steps_of(&self, ticket: &Ticket, key: &str) -> Lock {
         let whole = ticket.key.as_str();
-        let beginning = label::cut(whole, LockKey::MAX_BYTES - ENDING.len());
-        let mut lock = self.lock(format!("{}{ENDING}", &beginning[whole.len() - key.len()..]));
+        let beginning = label::cut(whole, LockKey::MAX_BYTES - STEPS_ENDING.len());
+        let mut lock = self.lock(format!("{}{STEPS_ENDING}", &beginning[whole.len() - key.len()..]));
         // The store must show the label of each call.
         lock.0.owner = crate::backend::random_id().max(1);
         lock
