@@ -1,12 +1,11 @@
 //! Servers of an ensemble fail or restart while clients hold locks.
 
 use crate::support::{LIMIT, eventually};
-use dlock_core::{LockGuard, Locks, Registry};
+use dlock_core::{Clock, LockGuard, Locks, Registry};
 use dlock_fixtures::{
     Disturbance, PATIENT, Peer, Relay, ZooKeeperPeer, ZooKeeperServer, free_port, with_stock_settings,
 };
 use dlock_session_tests::{next_holder_begins_after_the_end_of, outlives_its_deadline};
-use futures_util::future::join_all;
 use std::time::Duration;
 use tokio::task::block_in_place;
 
@@ -32,8 +31,8 @@ async fn acquire(locks: &Locks, key: &str) -> LockGuard {
     locks.lock(key).wait_at_most(LIMIT).acquire().await.unwrap()
 }
 
-/// The leader rounds the end of a session up to its next tick, which hides a short overlap. So there are many holders,
-/// whose keep-alives come at different times.
+/// The follower crashes before it has told the leader of the last keep-alive. The driver's own pings would shorten the
+/// overlap to less than a tick, so a relay holds them back.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full: starts an ensemble, and waits for sessions to expire"]
 async fn crash_of_the_holders_only_server_gives_no_second_holder() {
@@ -41,16 +40,17 @@ async fn crash_of_the_holders_only_server_gives_no_second_holder() {
     let leader = leader_of(&servers);
     let follower = (leader + 1) % 3;
     let other = connect(&servers[leader..=leader], PATIENT).await;
-    let mut guards = Vec::new();
-    for number in 0..24 {
-        let locks = connect(&servers[follower..=follower], &format!("ttl=20s&{PATIENT}")).await;
-        guards.push(acquire(&locks, &format!("k{number}")).await);
-        tokio::time::sleep(Duration::from_millis(40)).await;
-    }
-    let last = guards.last().unwrap();
-    last.renewed(last.valid_until()).await;
+    let relay = Relay::to(servers[follower].port());
+    let url = format!("{}?ttl=20s&{PATIENT}", relay.url(&servers[follower].url()));
+    let guard = acquire(&Registry::new().with(dlock_zk::driver()).connect(&url).await.unwrap(), "k").await;
+    let deadline = guard.valid_until();
+    relay.disturb(Disturbance { holds_requests: true, ..Disturbance::default() });
+    // The first keep-alive is due when two thirds of the TTL are left.
+    Clock::system().sleep_until(deadline - Duration::from_secs(13)).await;
+    relay.disturb(Disturbance::default());
+    guard.renewed(deadline).await;
     servers[follower].kill();
-    join_all(guards.iter().map(|guard| next_holder_begins_after_the_end_of(guard, &other))).await;
+    next_holder_begins_after_the_end_of(&guard, &other).await;
 }
 
 /// The followers' connections are reset, while the leader meets only silence until its `syncLimit` has passed.
@@ -70,8 +70,11 @@ async fn leader_that_is_cut_off_with_its_client_gives_no_second_holder() {
     let guard = acquire(&connect(&servers[leader..=leader], "ttl=5s").await, "k").await;
     let (_, near, far) = &links[leader];
     near.cut();
+    let cut = Clock::system().now();
     far.disturb(Disturbance { disconnected: true, ..Disturbance::default() });
     next_holder_begins_after_the_end_of(&guard, &other).await;
+    // A slow election would hide the overlap.
+    assert!(guard.valid_until() <= cut + guard.ttl(), "the former leader has extended the lease");
 }
 
 #[tokio::test(flavor = "multi_thread")]
