@@ -72,6 +72,11 @@ async fn leader_that_is_cut_off_with_its_client_gives_no_second_holder() {
     near.cut();
     let cut = Clock::system().now();
     far.disturb(Disturbance { disconnected: true, ..Disturbance::default() });
+    // The followers may try their former leader for a while, and a call that is not queued yet fails meanwhile.
+    while let Err(error) = other.lock("free").try_run(async |_| ()).await {
+        assert!(Clock::system().now() < cut + 4 * LIMIT, "{}", error.chain());
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
     next_holder_begins_after_the_end_of(&guard, &other).await;
     // A slow election would hide the overlap.
     assert!(guard.valid_until() <= cut + guard.ttl(), "the former leader has extended the lease");
