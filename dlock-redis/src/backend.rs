@@ -75,8 +75,8 @@ use tokio_util::task::AbortOnDropHandle;
 /// `dlock show` shows the lock of another client, but `dlock ls` lists it only while a dlock client waits. Its holder
 /// id is `other-` and a hash of the value, because the value may be secret.
 ///
-/// A value without an expiry has `HolderInfo::is_foreign_data`. `dlock break` deletes any other client's value only with
-/// `--force`, because it can't tell data from a lock.
+/// A value without an expiry has `HolderInfo::is_foreign_data`. `dlock break` deletes any other client's value only
+/// with `--force`, because it can't tell data from a lock.
 #[derive(Clone, Debug)]
 pub struct RedisBackend {
     connection: Arc<Connection>,
