@@ -45,8 +45,8 @@ fn build_libraries() -> TaskResult<Vec<String>> {
     let members: Vec<_> = items(&metadata["resolve"]["nodes"]).filter(|node| wanted.contains(&node["id"])).collect();
     wanted.extend(members.iter().flat_map(|node| items(&node["dependencies"])));
     let mut build = cargo(&["build", "--quiet", "--profile=test", "--message-format=json-render-diagnostics"]);
-    // With an example, the dependencies have the same features as in the tests.
-    let messages = output(build.args(["--workspace", "--all-features", "--lib", "--example=quickstart"]))?;
+    // With a test of dlock-manual, cargo also builds the crates that only the pages use.
+    let messages = output(build.args(["--workspace", "--all-features", "--lib", "--test=pasted_commands"]))?;
     let mut libraries = BTreeMap::new();
     for message in messages.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok()) {
         let is_macro = message["target"]["kind"][0] == "proc-macro";
@@ -77,18 +77,19 @@ fn run_pages(release: &LastRelease, libraries: &[String]) -> TaskResult {
         let path = release.sources.join(&page);
         if std::fs::read_to_string(&path).map_err(at(&path))?.contains("```rust") {
             let name = page.to_string_lossy().replace(|c: char| !c.is_ascii_alphanumeric(), "_");
-            let _ = writeln!(source, "#[doc = include_str!({path:?})]\nstruct {name};");
+            let _ = writeln!(source, "#[doc = include_str!({path:?})]\n#[allow(warnings)]\nstruct {name};");
         }
     }
     if source.is_empty() {
         return Err("no page has a Rust program".to_owned());
     }
-    let file = release.folder.join("manual.rs");
+    // rustdoc would import this crate into each program whose text contains the crate's name.
+    let file = release.folder.join("old_pages.rs");
     std::fs::write(&file, source).map_err(at(&file))?;
     let folder = tempfile::tempdir().map_err(|error| error.to_string())?;
     let mut rustdoc = Command::new("rustdoc");
     rustdoc.arg("--test").arg(file).args(libraries).env("DLOCK_URL", "memory:").current_dir(folder.path());
-    println!("$ rustdoc --test manual.rs");
+    println!("$ rustdoc --test old_pages.rs");
     if rustdoc.status().map_err(|error| format!("rustdoc: {error}"))?.success() {
         return Ok(());
     }
