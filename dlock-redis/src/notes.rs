@@ -10,7 +10,7 @@ use futures_core::stream::BoxStream;
 use redis::Value;
 use std::sync::Arc;
 
-/// Begins the value of each note. Releases 1 and 2 recognise a lock by its value alone.
+/// Begins the value of each stored note, so that no listing takes the note for a lock.
 const MARK: &str = "note|";
 
 #[derive(Clone, Debug)]

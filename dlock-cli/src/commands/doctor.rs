@@ -84,7 +84,7 @@ pub(super) async fn examine(store: &StoreArgs, url: &StoreUrl) -> Examination {
     if let Ok(Some(warning)) = timeout(limit / 2, locks.move_warning(url)).await {
         examination.diagnosis.warn("move", warning);
     } else if locked.is_ok() && url.stores_of_move().is_none() && url.param("token_offset") != Some("0") {
-        // Release 3 keeps its switch only as a parked lock.
+        // A stored switch may be only a parked lock.
         let stored = switches::stored(&**locks.backend(), limit / 2).await;
         let own = switches::offset_of(url);
         if let Some(offset) = stored.iter().map(|switch| switch.new).max()

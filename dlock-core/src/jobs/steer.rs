@@ -20,7 +20,7 @@ impl Job {
     /// [forced](Self::force) or the work is done.
     ///
     /// # Cancel safety
-    /// Cancel-safe: a call that has started is completed in the background, as long as the runtime runs.
+    /// Cancel-safe: a call that has started is completed in the [background](crate::Locks#shutdown).
     ///
     /// # Errors
     /// - [`InvalidKey`](ErrorKind::InvalidKey): the store knows no such job.
@@ -48,7 +48,7 @@ impl Job {
     /// that failed on its own keeps its remaining attempts.
     ///
     /// # Cancel safety
-    /// Cancel-safe: a call that has started is completed in the background, as long as the runtime runs.
+    /// Cancel-safe: a call that has started is completed in the [background](crate::Locks#shutdown).
     ///
     /// # Errors
     /// The same errors as [`Locks::inspect`](crate::Locks::inspect).
@@ -71,7 +71,7 @@ impl Job {
     /// that would start nothing: the work is done, or the job is new, or has left its crontab.
     ///
     /// # Cancel safety
-    /// Cancel-safe: a call that has started is completed in the background, as long as the runtime runs.
+    /// Cancel-safe: a call that has started is completed in the [background](crate::Locks#shutdown).
     ///
     /// # Errors
     /// [`InvalidKey`](ErrorKind::InvalidKey) if the store knows no such job, and the errors of
@@ -99,7 +99,7 @@ impl Job {
     /// Other clients wait for their next scheduled time. To remove a job permanently, stop all its replicas first.
     ///
     /// # Cancel safety
-    /// Cancel-safe: a call that has started is completed in the background, as long as the runtime runs.
+    /// Cancel-safe: a call that has started is completed in the [background](crate::Locks#shutdown).
     ///
     /// # Errors
     /// The same errors as [`Locks::inspect`](crate::Locks::inspect).

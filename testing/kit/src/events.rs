@@ -37,7 +37,7 @@ pub fn expect(beginning: &str) -> String {
 }
 
 /// Returns the events of `program`, including those of the threads that the library starts for it.
-pub(crate) fn of_all_threads(program: impl FnOnce()) -> Vec<String> {
+pub fn of_all_threads(program: impl FnOnce()) -> Vec<String> {
     take();
     let events = Arc::<Mutex<Vec<String>>>::default();
     tracing::subscriber::with_default(Collector(Some(events.clone())), program);
