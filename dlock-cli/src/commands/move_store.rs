@@ -247,7 +247,8 @@ async fn warn_about_waiters(plan: &StoreMove, prefix: &str) -> Result<(), Failur
 
 async fn hold(guard: LockGuard) -> Result<(), Failure> {
     print_message(
-        "these stores keep the switch only while this command runs; stop it with Ctrl-C when no client has the move URL",
+        "these stores keep the switch only while this command runs; stop it with Ctrl-C when no client has the move \
+         URL",
     );
     tokio::select! {
         cause = guard.lost() => {

@@ -17,8 +17,8 @@ thread_local! {
 }
 
 impl Engine {
-    /// Returns the engine that gives `backend` its capabilities. Unlike a method of the trait, this also finds an engine
-    /// behind an author's wrapper.
+    /// Returns the engine that gives `backend` its capabilities. Unlike a method of the trait, this also finds an
+    /// engine behind an author's wrapper.
     pub fn of(backend: &dyn LockBackend) -> Option<Self> {
         ANSWERED.set(None);
         backend.capabilities();
