@@ -51,18 +51,18 @@ pub(super) async fn keep_alive<S: SessionStore>(
 }
 
 /// What a request has achieved.
-enum Step {
+enum Achieved {
     Renewed,
     Answered(Unconfirmed),
     Confirmed,
 }
 
 /// Sends a keep-alive, or else confirms this one. Each of the two requests has its own time limit.
-async fn send<S: SessionStore>(session: &OpenSession<S>, keep_alive: Option<Unconfirmed>) -> Result<Step> {
+async fn send<S: SessionStore>(session: &OpenSession<S>, keep_alive: Option<Unconfirmed>) -> Result<Achieved> {
     let limit = slowest_reply(session.ttl, session.op_timeout);
     match keep_alive {
-        None => Ok(session.renew(session.clock.now() + limit).await?.map_or(Step::Renewed, Step::Answered)),
-        Some(keep_alive) => session.confirm(keep_alive, keep_alive.due + limit).await.map(|()| Step::Confirmed),
+        None => Ok(session.renew(session.clock.now() + limit).await?.map_or(Achieved::Renewed, Achieved::Answered)),
+        Some(keep_alive) => session.confirm(keep_alive, keep_alive.due + limit).await.map(|()| Achieved::Confirmed),
     }
 }
 
@@ -91,16 +91,16 @@ async fn renew<S: SessionStore>(session: &OpenSession<S>, log: &OutageLog) {
                 attempts.push(attempt(deadline, None));
                 schedule.answer_by(deadline, now)
             }
-            Some((_, Ok(Step::Renewed))) => {
+            Some((_, Ok(Achieved::Renewed))) => {
                 log.count_success();
                 schedule.next(deadline, now)
             }
             // The next keep-alive begins early, so that its confirmation leaves as much time for an outage.
-            Some((_, Ok(Step::Answered(keep_alive)))) => {
+            Some((_, Ok(Achieved::Answered(keep_alive)))) => {
                 attempts.push(attempt(deadline, Some(keep_alive)));
                 schedule.next(keep_alive.until - keep_alive.due.since(now), now)
             }
-            Some((_, Ok(Step::Confirmed))) => {
+            Some((_, Ok(Achieved::Confirmed))) => {
                 log.count_success();
                 due
             }
