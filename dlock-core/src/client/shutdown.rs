@@ -159,7 +159,8 @@ impl Store {
         // The renewals of kept locks need the connections, and closing a session would free its locks.
         let closed = if keeps_locks { Ok(()) } else { self.disconnect(is_down).await };
         self.cleanups.mark_reported();
-        if ends_sessions { closed } else { self.report(&unfinished).and(closed) }
+        // If all calls have ended, a pending release is one that another thread is beginning just now.
+        if ends_sessions || have_ended { closed } else { self.report(&unfinished).and(closed) }
     }
 
     /// Waits `op_timeout` for the calls in flight, and as long again whenever the store has worked off some of the
