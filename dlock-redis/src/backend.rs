@@ -299,6 +299,7 @@ impl LockBackend for RedisBackend {
             sweeper.abort();
         }
         self.connection.finish_releases().await;
+        self.connection.finish_pauses().await;
         self.connection.close();
         Ok(())
     }

@@ -167,7 +167,8 @@ pub(crate) fn from_redis(error: RedisError) -> Error {
         ErrorKind::Unavailable if error.code() == Some(CUT_OFF) => {
             let message = format!(
                 "a replica lacks the write, and the primary may be cut off or replaced; restore its connections to the \
-                 replicas and to the Sentinels or other primaries, or accept the risk with {}",
+                 replicas and to the Sentinels or other primaries, allow an op_timeout of at least 3s, or accept the \
+                 risk with {}",
                 Risk::Failover.setting()
             );
             return Error::new(kind, message).with_effect(effect).with_source(error);

@@ -29,14 +29,14 @@ use crate::topology::sentinel::{Sentinels, Watch};
 use crate::topology::slot_map::SlotMap;
 use context::Context;
 use dlock_core::__private::Risk;
-use dlock_core::backend::{backoff, first_success};
+use dlock_core::backend::{backoff, first_success, locked};
 use dlock_core::{Clock, Effect, Error, LockKey, Moment, Result};
 use futures_util::future::{join_all, try_join_all};
 use link::Link;
 use node::{Node, Target};
 use redis::Value;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -71,6 +71,8 @@ pub(crate) struct Connection {
     servers: Servers,
     /// Repeats the recent releases after each failover.
     _repeater: AbortOnDropHandle<()>,
+    /// The tasks that mark the end of the pauses for which `connect` has not waited.
+    marks: Mutex<Vec<AbortOnDropHandle<()>>>,
 }
 
 #[derive(Clone)]
@@ -109,8 +111,10 @@ impl Servers {
         {
             return Err(Error::invalid_config(format!("{risk}; {} accepts the risk", Risk::Eviction.setting())));
         }
-        for link in links {
-            link.wait_out_pause(Moment::MAX).await?;
+        if !context.protections.is_lazy {
+            for link in links {
+                link.wait_out_pause(Moment::MAX).await?;
+            }
         }
         Ok(())
     }
@@ -159,7 +163,18 @@ impl Connection {
         context.has_connected.store(true, Ordering::Relaxed);
         servers.open_links().iter().for_each(|link| context.report_eviction(&link.eviction));
         let _repeater = AbortOnDropHandle::new(tokio::spawn(servers.clone().keep_repeating_releases(context.clone())));
-        Ok(Self { context, servers, _repeater })
+        let mut marks = Vec::new();
+        if context.protections.is_lazy && context.protections.applies_at_connect {
+            marks.extend(servers.open_links().iter().filter_map(|link| link.pause.mark_later(link)));
+        }
+        Ok(Self { context, servers, _repeater, marks: Mutex::new(marks) })
+    }
+
+    /// Waits until the pauses that a lazy client has met at its start are marked as over. Otherwise, a pause would
+    /// begin again for each process that lives for less than two seconds (rule D12).
+    pub(crate) async fn finish_pauses(&self) {
+        let marks = std::mem::take(&mut *locked(&self.marks));
+        self.context.clock.timeout_at(self.context.answer_by() + pause::NOTICE, join_all(marks)).await;
     }
 
     pub(crate) fn clock(&self) -> &Clock {

@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio_util::task::AbortOnDropHandle;
 
 /// How long a holder needs to learn that a server which serves again has lost its lease (rule D9).
-const NOTICE: Duration = Duration::from_secs(2);
+pub(super) const NOTICE: Duration = Duration::from_secs(2);
 /// Even a slow server loads its data within this time, plus a second per [`MEGABYTE`].
 const SLOWEST_LOAD: Duration = Duration::from_secs(60);
 const MEGABYTE: u64 = 1_000_000;

@@ -12,6 +12,8 @@ pub(crate) struct Protections {
     pub(crate) accepts_failover: bool,
     /// Whether `connect` waits for a new server, and refuses one that evicts any key.
     pub(crate) applies_at_connect: bool,
+    /// A lazy client connects inside a call, which has its own time limit. So only its grants wait for a new server.
+    pub(crate) is_lazy: bool,
 }
 
 impl Protections {
@@ -27,6 +29,7 @@ impl Protections {
             accepts_eviction: Risk::Eviction.accepted_by(url)?,
             accepts_failover: Risk::Failover.accepted_by(url)?,
             applies_at_connect: !url.is_read_only() && !Risk::is_waived_at_connect(url),
+            is_lazy: url.flag("lazy")?,
         })
     }
 

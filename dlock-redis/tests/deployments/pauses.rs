@@ -90,6 +90,19 @@ async fn check_no_pause(server: &RedisServer) {
     locks.lock("other").try_acquire().await.unwrap().unwrap().release().await.unwrap();
 }
 
+/// Only the mark tells a client that a promotion is long over.
+#[tokio::test(flavor = "multi_thread")]
+async fn lazy_client_that_gives_up_during_the_pause_still_ends_it() {
+    let primary = RedisServer::start();
+    let promoted = RedisServer::start();
+    promoted.expect_ok(&["REPLICAOF", "127.0.0.1", &primary.port().to_string()]);
+    promoted.expect_ok(&["REPLICAOF", "NO", "ONE"]);
+    let locks = connect(&format!("{}?lazy=true&{HASTY}", promoted.url())).await;
+    assert!(!locks.inspect("k").await.unwrap().is_held());
+    locks.close().await.unwrap();
+    check_no_pause(&promoted).await;
+}
+
 /// The uptime includes the time of loading.
 #[tokio::test(flavor = "multi_thread")]
 async fn pause_begins_when_the_server_has_loaded_its_data() {
