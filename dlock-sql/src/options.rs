@@ -148,7 +148,8 @@ impl SqlOptions {
         let mut this = Self::new().create(url.flag("create")?).pooler(url.flag("pooler")?).with_risks_of(url)?;
         // A lazy client connects inside a call, which has its own time limit.
         let ttl = url.duration("ttl")?.and_then(|ttl| Ttl::new(ttl).ok()).unwrap_or_default();
-        this.ttl_to_await = if url.flag("lazy")? { None } else { Some(ttl) };
+        let needs_no_grant = url.is_read_only() || Risk::is_waived_at_connect(url);
+        this.ttl_to_await = if url.flag("lazy")? || needs_no_grant { None } else { Some(ttl) };
         this.op_timeout = Config::op_timeout_of(url)?;
         if let Some(table) = url.param("table") {
             this = this.table(table)?;

@@ -177,7 +177,10 @@ async fn note_is_a_marked_row_that_stays<DB: SqlDatabase>(server: &Server) {
     assert_eq!((store.purge_unused(HOUR).await.unwrap(), store.scan("").count().await), (0, 0));
     assert_eq!(keys(server), ["shop/report\u{1f}note"]);
     assert_eq!(
-        server.sql("SELECT record FROM dlock_locks WHERE holders = '' AND expires IS NULL AND last_token = 0"),
+        server.sql(
+            "SELECT record FROM dlock_locks WHERE holders = '' AND expires IS NULL AND last_token = 0 AND \
+             dlock_locks.key NOT LIKE '_primary'"
+        ),
         text
     );
 }

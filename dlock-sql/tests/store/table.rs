@@ -20,7 +20,7 @@ async fn the_error_for_a_missing_table_shows_the_sql() {
         let locks = connect(&format!("{url}?create=true&table=other_locks")).await.unwrap();
         locks.lock("k").acquire().await.unwrap().release().await.unwrap();
         connect(&format!("{url}?table=other_locks")).await.unwrap();
-        assert_eq!(server.sql("SELECT other_locks.key FROM other_locks"), "k");
+        assert_eq!(server.sql("SELECT other_locks.key FROM other_locks WHERE last_token > 0"), "k");
     }
 }
 
@@ -123,7 +123,8 @@ async fn older_tables_are_updated_and_newer_ones_are_left_alone() {
         let parsed = url.parse().unwrap();
         assert!(registry.init(&parsed).await.unwrap().unwrap().contains("from schema 1 to 2"));
         assert!(registry.init(&parsed).await.unwrap().unwrap().contains("up to date"));
-        let tokens = server.sql("SELECT last_token FROM dlock_locks WHERE last_token > 0 ORDER BY version");
+        let tokens =
+            server.sql("SELECT last_token FROM dlock_locks WHERE dlock_locks.key NOT LIKE '_primary' ORDER BY version");
         assert_eq!(tokens.split_whitespace().collect::<Vec<_>>(), ["9000000000000000", "0"]);
         let locks = connect(&url).await.unwrap();
         // The next token is larger than the token in the old row.

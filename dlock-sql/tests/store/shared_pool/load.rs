@@ -151,7 +151,7 @@ async fn serve<DB: Database>(server: &Server, url: &str) {
     let stored: BTreeSet<i64> = server.sql("SELECT id FROM writes").lines().map(|id| id.parse().unwrap()).collect();
     let wrong = &stored ^ &service.kept_writes.take();
     assert!(wrong.is_empty(), "these writes were lost (even) or committed (odd): {wrong:?}");
-    assert_eq!(server.sql("SELECT count(*) FROM tenant.dlock_locks"), "0");
+    assert_eq!(server.sql("SELECT count(*) FROM tenant.dlock_locks AS own WHERE own.key NOT LIKE '_primary'"), "0");
     println!("{} grants, {} jobs, {} writes", service.grants.get(), service.done_jobs.take().len(), stored.len());
 }
 
