@@ -137,12 +137,13 @@ async fn one_of_two_first_clients_stops_when_the_replication_has_chosen_the_othe
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn later_clients_connect_with_one_read_and_a_reader_needs_no_write() {
+async fn later_clients_only_read_to_connect_and_a_reader_needs_no_write() {
     let [europe, america] = Region::both().await;
     europe.connect("").await.unwrap();
     europe.proxy.take_requests();
     europe.connect("").await.unwrap();
-    assert_eq!(europe.proxy.take_requests().len(), 1);
+    // One read is for the region, and one for the refusals of a move.
+    assert_eq!(europe.proxy.take_requests().len(), 2);
     assert!(items(&raw(&europe.server.endpoint()), "").await.is_empty());
     america.proxy.refuse(|request| (!request.contains("GetItem")).then(|| (DENIED.0, DENIED.1.to_owned())));
     assert!(!america.connect("").await.unwrap().inspect("k").await.unwrap().is_held());

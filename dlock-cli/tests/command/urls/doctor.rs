@@ -117,9 +117,11 @@ fn mysql_replica_that_allows_writes_is_never_called_a_primary() {
 fn redis_shard_that_is_out_of_reach_is_named() {
     let never = std::time::Duration::from_secs(600);
     let cluster = dlock_fixtures::RedisCluster::start(3, 0, never, &RedisOptions::default());
-    // The doctor's own lock is on the only shard that clients reach.
-    let reachable = &cluster.servers[cluster.primary_of("dlock-doctor", 0).unwrap()];
-    let key = (0..).map(|number| format!("k{number}")).find(|key| reachable.command(&["EXISTS", key]) != "0").unwrap();
+    // The doctor's own lock, and the note that a new client reads, are on the shards that clients reach.
+    let needed = ["dlock-doctor", "dlock-move/refusals"].map(|key| cluster.primary_of(key, 0).unwrap());
+    let reachable = &cluster.servers[needed[0]];
+    let mut keys = (0..).map(|number| format!("k{number}"));
+    let key = keys.find(|key| !needed.contains(&cluster.primary_of(key, 0).unwrap())).unwrap();
     let announced = free_port().to_string();
     let hidden = &cluster.servers[cluster.primary_of(&key, 0).unwrap()];
     hidden.expect_ok(&["CONFIG", "SET", "cluster-announce-port", &announced]);
