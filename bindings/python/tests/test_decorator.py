@@ -114,6 +114,10 @@ def test_function_without_arguments_is_refused_too(memory: dlocks.Locks, body: C
 
 
 def test_advice_for_literal_braces_keeps_the_key(memory: dlocks.Locks) -> None:
+    with pytest.raises(ValueError, match=re.escape("the parameters left='{' and right='}'")):
+        memory.job("{shop-{tenant}}:report")(lambda tenant: None)
+    per_tenant = memory.job("{left}shop-{tenant}{right}:report")(lambda tenant, left="{", right="}": held_keys(memory))
+    assert per_tenant("acme") == ["{shop-acme}:report"]
     assert memory.job("{tag}:nightly")(lambda tag="{billing}": held_keys(memory))() == ["{billing}:nightly"]
     assert memory.job("{billing}:nightly").run(lambda held: held.name) == dlocks.Ran("{billing}:nightly")
     memory.job("{billing}:spawn", once_for="1").spawn(lambda held: 1).stop()

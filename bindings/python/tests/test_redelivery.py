@@ -64,3 +64,10 @@ def test_calls_that_must_not_wait_skip_a_running_job(memory: dlocks.Locks, once:
                 pool.submit(memory.job("k", wait_at_most=0.1, **once)(lambda: "limit")).result(PATIENCE)
 
     job.run(call_again)
+
+
+@pytest.mark.parametrize("once", ONCE, ids=["id", "period"])
+def test_forced_call_skips_a_running_job(memory: dlocks.Locks, once: dict[str, Any]) -> None:
+    job = memory.job("k", ttl=3600, force=True, **once)
+    with ThreadPoolExecutor() as pool:
+        assert job.run(lambda _: pool.submit(job(lambda: "again")).result(PATIENCE)) == dlocks.Ran(None)

@@ -31,7 +31,16 @@ def errors_of(process):
     return errors
 
 
-@pytest.mark.parametrize("end", ["sys.exit(0)", "sys.exit()", "import click; click.command()(lambda: None)([])"])
+@pytest.mark.parametrize(
+    "end",
+    [
+        "sys.exit(0)",
+        "sys.exit()",
+        "import click; click.command()(lambda: None)([])",
+        "import typer; typer.run(lambda: None)",
+        "sys.argv += ['-V']; sys.exit(0)",
+    ],
+)
 def test_spawned_function_that_exits_with_0_runs_once(locks, python, end):
     replicas = [python(spawning(f"print('ran'); {end}")) for _ in range(2)]
     assert sorted(map(finish, replicas)) == ["", "ran"]

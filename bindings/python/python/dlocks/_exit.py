@@ -58,14 +58,18 @@ def _is_parsing(frame: FrameType) -> bool:
     name = frame.f_code.co_name
     package = str(frame.f_globals.get("__name__")).partition(".")[0]
     # click may exit after its parser has ended. It has a context only if the arguments have asked for work.
-    is_click_without_work = package in ("click", "typer") and name in ("main", "_main") and "ctx" not in frame.f_locals
+    is_click_without_work = (package, name) in (("click", "main"), ("typer", "_main")) and "ctx" not in frame.f_locals
     return name in _PARSERS or is_click_without_work
+
+
+def is_of_parser(error: SystemExit) -> bool:
+    """Whether a parser of arguments has exited before the work began."""
+    return any(_is_parsing(frame) for one in _chain(error) for frame, _ in traceback.walk_tb(one.__traceback__))
 
 
 def is_of_help(error: SystemExit) -> bool:
     """Whether the program has only answered `--help`, `--version` or the like."""
-    frames = [frame for one in _chain(error) for frame, _ in traceback.walk_tb(one.__traceback__)]
-    if any(map(_is_parsing, frames)):
+    if is_of_parser(error):
         return True
     # A program may look at its arguments itself. But `-h db` and `--version 42` are settings.
     arguments = sys.argv[1:]

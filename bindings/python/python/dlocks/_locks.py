@@ -195,7 +195,8 @@ class Locks:
         )
         # Even without `wait`, a call waits behind a run for another id.
         may_wait_for_ever = (wait or once_for is not None) and lock.wait_at_most is None
-        is_wait_open = wait is None and lock.wait_at_most is None
+        # After a wait, a forced call would repeat the work.
+        is_wait_open = wait is None and lock.wait_at_most is None and not force
         waiting = Waiting(may_wait_for_ever, decorator_takes_over=is_wait_open and (has_times or once_for is not None))
         return Job(self._connection, lock.key, settings, once_for=once_for, waiting=waiting)
 

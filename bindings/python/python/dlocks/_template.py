@@ -36,7 +36,8 @@ class KeyFormatter(Formatter):
             raise TypeError(
                 "the key or once_for id contains a whole set or dict, whose order can differ between processes, so "
                 "equal arguments could get different locks; use one item, as in {options[tenant]}, or pass a sorted "
-                "list; to keep the present key during a rollout, pass str(value)"
+                "list; to keep the present key during a rollout, pass str(value), or build the key inside the "
+                "function, as in `with locks.lock(f'{value}')`"
             )
         return super().convert_field(value, conversion)
 
@@ -98,9 +99,14 @@ def check_job(template: str, parameters: Container[str]) -> None:
     """
     rest = _BRACES.sub(lambda field: "" if field[1] in parameters else field[0], template)
     if unfilled := list(dict.fromkeys(re.findall(r"\{+[^{}]*\}+", rest))):
+        if unfilled[0] in template:
+            keep = f"write {{tag}} in their place and give the function the parameter tag={unfilled[0]!r}"
+            problem = f"fills {', '.join(unfilled)} in {template!r}, so all calls would count as one job"
+        else:
+            # These braces enclose a parameter, which a fixed tag would drop.
+            keep = "write {left} and {right} for them and give the function the parameters left='{' and right='}'"
+            problem = f"fills the outer braces in {template!r}"
         raise ValueError(
-            f"no parameter of the function fills {', '.join(unfilled)} in {template!r}, so all calls would count as "
-            "one job; name a parameter, as in {tenant} or {options[tenant]}; to keep literal braces and the present "
-            f"key, write {{tag}} in their place and give the function the parameter tag={unfilled[0]!r}, or call the "
-            "job's run, which fills nothing"
+            f"no parameter of the function {problem}; name a parameter, as in {{tenant}} or {{options[tenant]}}; to "
+            f"keep literal braces and the present key, {keep}, or call the job's run, which fills nothing"
         )

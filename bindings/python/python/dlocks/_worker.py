@@ -198,7 +198,7 @@ class Worker:
             _body.finished(value)
         except SystemExit as error:
             is_own = os.getpid() == self._process and not is_exiting() and not _threads.are_greenlets()
-            if not (is_own and looks_successful(error)) or is_job_stopping(held) or _exit.is_of_help(error):
+            if not (is_own and looks_successful(error)) or is_job_stopping(held) or _exit.is_of_parser(error):
                 raise
 
     @contextmanager
