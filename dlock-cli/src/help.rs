@@ -94,7 +94,7 @@ Background processes:
   After CMD has succeeded, dlock waits for them for up to an hour. If it must
   then end them, it exits with 76, and a job waits for `dlock retry`. After a
   failure or a terminating signal, they get 10s. Start a daemon with setsid -f,
-  and pass --linger 0s to end a tunnel or another helper with CMD.
+  and pass --linger 10s to end a tunnel or another helper after CMD.
 
 Other users:
   As root, use /usr/sbin/runuser -u USER -- sh -c 'COMMAND', and --url-file,

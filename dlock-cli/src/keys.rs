@@ -34,10 +34,13 @@ fn refuse_relative_path(key: &str) -> Result<(), Failure> {
     if !key.starts_with("./") && !key.starts_with("../") {
         return Ok(());
     }
-    let name = key.rsplit('/').find(|part| !["", ".", ".."].contains(part)).unwrap_or("report");
+    // The folders stay, because files of one name in two folders are two locks.
+    let parts: Vec<_> = key.split('/').filter(|part| !["", ".", ".."].contains(part)).collect();
+    let name = if parts.is_empty() { "report".to_owned() } else { parts.join("/") };
     let message = format!(
         "the key {key:?} is a relative path, but dlock locks a name and not a file, so another path to that file \
-         would be another lock; use a fixed name, such as {name:?}, in all callers"
+         would be another lock; use a fixed name, such as {name:?}, in all callers (a job starts with an empty \
+         history under its new name)"
     );
     Err(Failure::new(USAGE, message))
 }

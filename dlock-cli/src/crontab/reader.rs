@@ -77,7 +77,10 @@ impl Reader<'_> {
         // Such a line would run another command than the one in the file, under another key.
         let is_lossy = self.has_invalid_bytes && text.contains(char::REPLACEMENT_CHARACTER);
         if text.contains('\0') || is_lossy && !is_plain_comment {
-            return Err("the line is not valid text; save the file as UTF-8".to_owned());
+            return Err(
+                "the line is not valid text; save the file as UTF-8, which gives a converted command a new key"
+                    .to_owned(),
+            );
         }
         if text.contains('\r') {
             return Err("the line contains a carriage return; end each line with LF or CRLF".to_owned());

@@ -82,6 +82,11 @@ impl Leash {
         self.valid_until
     }
 
+    /// Whether the job may have got SIGTERM because of its locks or its time limit.
+    pub(crate) fn is_ending(&self) -> bool {
+        self.stopped.is_some() || self.leases.clock.now() + self.settings.time_to_end() >= self.valid_until
+    }
+
     /// Supervises the job until its next step, or until the cancel-safe future `caller` resolves.
     ///
     /// # Cancel safety

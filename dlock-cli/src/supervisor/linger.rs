@@ -31,8 +31,8 @@ impl Linger {
         Self { for_work: time, short: time }
     }
 
-    /// Whether the end of [`for_work`](Self::for_work) fails the run. It does not if the user has chosen the time.
-    pub(super) fn expects_work(self) -> bool {
+    /// Whether the end of `for_work` fails the run. It does not if the user has chosen the time.
+    pub(crate) fn expects_work(self) -> bool {
         self.for_work > self.short
     }
 

@@ -135,7 +135,8 @@ fn relative_path_is_no_key_for_a_new_lock() {
     ] {
         let output = store.output(arguments);
         assert_eq!(output.status.code(), Some(64), "{arguments:?}");
-        assert!(stderr(&output).contains("a fixed name, such as \"report\""), "{}", stderr(&output));
+        let name = if arguments.contains(&"../bin/report") { "bin/report" } else { "report" };
+        assert!(stderr(&output).contains(&format!("a fixed name, such as {name:?}")), "{}", stderr(&output));
     }
     assert_eq!(store.journal(), "");
     for key in ["/usr/bin/report", ".report", "..report", "a/./b"] {

@@ -27,7 +27,7 @@ fn lock_covers_an_upload_that_takes_more_than_ten_seconds() {
     let store = with_upload();
     let run = start(&store, "exec dlock run --once-for 1 k -c './upload &' 2>>$J");
     store.wait_for(WAITS, SOON);
-    for part in ["up to 1h", "\"upload\" (pid ", "`setsid -f`", "--linger 0s"] {
+    for part in ["up to 1h", "\"upload\" (pid ", "`wait $!`", "`setsid -f`", "--linger 10s"] {
         assert!(store.journal().contains(part), "{part}: {}", store.journal());
     }
     expect(&store, "dlock run --try k -- true", 75, "");
@@ -53,6 +53,16 @@ fn work_that_dlock_must_end_fails_the_run_and_is_not_repeated_before_a_retry() {
         expect(&store, &format!("dlock run {option} k -- false"), 1, "");
         expect(&store, &again, 0, "again");
     }
+}
+
+#[test]
+fn work_that_max_hold_ends_is_not_repeated_either_but_a_command_that_it_ends_is() {
+    let store = with_upload();
+    let run = "dlock run --once-for 1 --max-hold 6s --grace 1s";
+    expect(&store, &format!("{run} a -c './upload &'"), 76, "max_hold");
+    expect(&store, &format!("{run} a -- echo again"), 77, "may have done its work");
+    expect(&store, &format!("{run} b -c 'trap \"exit 0\" TERM; sleep 600 & wait'"), 76, "max_hold");
+    expect(&store, &format!("{run} b -- echo again"), 0, "again");
 }
 
 #[test]

@@ -74,6 +74,12 @@ pub(super) fn report_done(key: &str, run: &JobRun, plan: &Plan) {
     }
 }
 
+/// Records a run whose command has succeeded, but whose background work has ended with the lock.
+pub(super) async fn give_up(job: JobGuard) {
+    // The store may be away. The run then counts as never ended.
+    let _ = tokio::time::timeout(CLEAN_UP_TIMEOUT * 4, dlocks::__private::give_up(job, UNFINISHED)).await;
+}
+
 /// Returns whether the store has recorded a success. Fails only if the lock turns out to be lost. The work is over, so
 /// no other error changes the exit status.
 pub(super) async fn record(

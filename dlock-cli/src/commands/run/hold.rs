@@ -65,6 +65,8 @@ pub(super) struct Hold<'a> {
     pub(super) store: &'a StoreArgs,
     pub(super) plan: &'a Plan,
     pub(super) may_have_started: bool,
+    /// Whether the command itself has exited with 0, so that only its background work may be unfinished.
+    pub(super) has_command_succeeded: bool,
     pub(super) escaped: &'a mut Escaped,
 }
 
@@ -144,17 +146,19 @@ impl Hold<'_> {
     }
 
     /// Returns when the whole job has ended.
-    async fn pass_signals_on(&self, leash: &mut Leash, signals: &mut Signals) -> Result<Termination, Failure> {
+    async fn pass_signals_on(&mut self, leash: &mut Leash, signals: &mut Signals) -> Result<Termination, Failure> {
         let clock = self.taken.locks.clock();
         let mut held_back = Vec::new();
         loop {
-            match leash.next(self.next_signal(&mut held_back, signals)).await? {
+            let step = leash.next(self.next_signal(&mut held_back, signals)).await?;
+            match step {
                 Step::Caller(HeldBack { number, count, .. }) => {
                     if leash.command.signal(number, count).await {
                         signals.group_received(number);
                     }
                 }
                 Step::Exited(status) => {
+                    self.has_command_succeeded = status == 0 && !signals.was_told_to_end() && !leash.is_ending();
                     signals.command_exited(status);
                     if self.plan.verbose {
                         let ran = text::duration(clock.now().since(self.taken.started));

@@ -54,10 +54,16 @@ async fn run_under_lock(
         },
         Err(number) => return Ok(exit::of_signal(number)),
     };
-    let mut hold = Hold { taken: &taken, store, plan, may_have_started: false, escaped };
+    let mut hold = Hold { taken: &taken, store, plan, may_have_started: false, has_command_succeeded: false, escaped };
     let outcome = hold.run_command(signals).await;
     let has_started = outcome.as_ref().map_or(hold.may_have_started, |outcome| outcome.has_started);
+    // With --linger, the user has said that the rest is not work.
+    let has_cut_off_work = hold.has_command_succeeded && plan.linger.expects_work();
     let recorded = match taken.job.take() {
+        Some(job) if has_cut_off_work && outcome.is_err() => {
+            history::give_up(job).await;
+            Ok(false)
+        }
         Some(job) => history::record(job, &outcome, has_started, signals).await,
         None => Ok(false),
     };
@@ -80,8 +86,7 @@ async fn run_under_lock(
 
 fn unfinished_work(plan: &Plan) -> Failure {
     let mut message = "the run has failed, because dlock had to end the command's background work; let the command \
-                       `wait` for long work, start a daemon with `setsid -f`, or pass --linger 0s to end a helper with \
-                       the command"
+                       `wait` for long work, start a daemon with `setsid -f`, or pass --linger 10s to end a helper"
         .to_owned();
     if plan.succeeds_once() {
         message += "; the main work may be done, so nobody repeats this run before `dlock retry KEY`";

@@ -19,7 +19,7 @@ pub(super) struct Plan {
     /// The program to run, and its arguments.
     pub(super) command: Vec<OsString>,
     grace: Option<Duration>,
-    linger: Linger,
+    pub(super) linger: Linger,
     signal_all: bool,
     pub(super) skip_code: u8,
     pub(super) verbose: bool,

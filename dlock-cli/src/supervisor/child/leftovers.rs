@@ -68,8 +68,9 @@ impl Supervisor {
             {
                 exit.has_named_work = true;
                 self.notice(format!(
-                    "keeping the lock for up to {} while the command's background work runs: {names}; start a daemon \
-                     with `setsid -f`, and pass --linger 0s to end a tunnel or another helper with the command",
+                    "keeping the lock for up to {} while the command's background work runs: {names}; if that is \
+                     part of the job, end the script with `wait $!`; start a daemon with `setsid -f`, and pass \
+                     --linger 10s to end a tunnel or another helper",
                     text::duration(limit)
                 ));
             }
