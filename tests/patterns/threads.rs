@@ -34,6 +34,19 @@ fn blocked_runtime_loses_no_lock() {
     });
 }
 
+#[test]
+fn leader_that_is_spawned_outside_the_runtime_works_where_the_program_has_connected() {
+    let (_server, url) = Store::named("redis-volatile").unwrap().start();
+    let runtime = Runtime::new().unwrap();
+    let locks = runtime.block_on(dlocks::connect(&with_parameters(&url, "ttl=3s"))).unwrap();
+    let (report, reported) = std::sync::mpsc::channel();
+    let _candidate = locks.election("k").spawn("me", move |held| {
+        let report = report.clone();
+        async move { report.send(tokio::task::block_in_place(|| blocks_through_renewals(&held))).unwrap() }
+    });
+    assert_eq!(reported.recv_timeout(MINUTE), Ok(true));
+}
+
 #[tokio::test]
 async fn blocked_runtime_loses_its_lock_with_own_thread_off() {
     let (_server, url) = Store::named("redis-volatile").unwrap().start();

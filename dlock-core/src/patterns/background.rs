@@ -122,7 +122,7 @@ pub(crate) struct Control {
 }
 
 impl Task {
-    /// Runs `serve` on the caller's tokio runtime, unless there is none or `is_on_client` is set. [`left`](Self::left)
+    /// Runs `serve` on the program's tokio runtime, unless there is none or `is_on_client` is set. [`left`](Self::left)
     /// waits for the cleanups of `key`.
     pub(crate) fn spawn<Fut>(
         locks: &Locks,
@@ -152,8 +152,8 @@ impl Task {
             };
             report.send_replace(State::Ended(ended, leaving));
         });
-        match tokio::runtime::Handle::try_current() {
-            Ok(current) if !is_on_client => drop(current.spawn(run)),
+        match runtime.for_work() {
+            Some(program) if !is_on_client => drop(program.spawn(run)),
             _ => drop(runtime.spawn(run)),
         }
         task
