@@ -93,7 +93,8 @@ async fn operations_cost_the_documented_requests() {
     locks.inspect("k").await.unwrap();
     assert_eq!(methods(&proxy), ["GET"]);
     connect(&CosmosServer::url_at(&proxy.address())).await.unwrap();
-    assert_eq!(methods(&proxy), ["GET", "GET", "POST", "PUT"], "the service refuses both writes");
+    // The last two requests read the refusals of a move.
+    assert_eq!(methods(&proxy), ["GET", "GET", "POST", "PUT", "PUT", "GET"], "the service refuses all writes");
 }
 
 #[tokio::test]

@@ -199,7 +199,7 @@ async fn a_request_that_still_waits_at_the_gate_takes_nothing_after_its_withdraw
         let clients = clients(&format!("{}?create=true", server.url()), 2).await;
         for has_row in [false, true] {
             let gate = close_gate(&server).await;
-            let version = || server.sql("SELECT version FROM dlock_locks WHERE last_token > 0");
+            let version = || server.sql("SELECT version FROM dlock_locks WHERE dlock_locks.key = 'k'");
             let before = version();
             assert_eq!(!before.is_empty(), has_row);
             let waiting = tokio::spawn(clients[0].lock("k").acquire());
