@@ -25,7 +25,7 @@ const CLIENTS: u32 = 4;
 const LONG_HOLDS: &str = "2 clients × 100 ms";
 
 pub(crate) async fn bench(store: &StoreArgs, quick: bool, json: bool) -> Result<ExitCode, Failure> {
-    let locks = store::connect(store, None, Some("dlock bench".to_owned())).await?;
+    let locks = store::connect(store, Some("dlock bench".to_owned())).await?;
     let Some(alone) = locks.lock(KEY).try_acquire().await? else {
         let holders = text::holders(&locks.inspect(KEY).await?);
         let message = format!("another benchmark seems to run: {KEY:?} is held by {holders}; try again later");

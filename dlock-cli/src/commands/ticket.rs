@@ -16,7 +16,7 @@ const QUIET_RELEASE: Duration = Duration::from_secs(2);
 pub(crate) async fn acquire(store: &StoreArgs, args: AcquireArgs) -> Result<ExitCode, Failure> {
     check_time(args.time)?;
     keys::check(&args.keys, args.any)?;
-    let locks = store::connect(store, None, args.label.clone()).await?;
+    let locks = store::connect(store, args.label.clone()).await?;
     let guard = take(store, &locks, &args).await?;
     let key = guard.name().to_owned();
     let ticket = guard.into_ticket(args.time).await.map_err(|error| without_ticket(error, &key, args.time))?;

@@ -17,10 +17,9 @@ use std::time::Duration;
 /// How long a command that is otherwise done waits to learn whether its URL is out of date.
 const MOVE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Connects for a command that takes a lock. After a failover, a store may wait for the lock's `ttl`.
-pub(crate) async fn connect(store: &StoreArgs, ttl: Option<Duration>, label: Option<String>) -> Result<Locks, Failure> {
+/// Connects for a command that takes a lock.
+pub(crate) async fn connect(store: &StoreArgs, label: Option<String>) -> Result<Locks, Failure> {
     let mut config = config(url(store)?, store);
-    config.ttl = ttl;
     config.label = label.inspect(|label| drop(store.context.label.set(label.clone())));
     connect_with(store, &config, messages::queue).await
 }

@@ -52,7 +52,7 @@ async fn take_keys(
     keys: &Keys,
     due: SystemTime,
 ) -> Result<ControlFlow<u8, Taken>, Failure> {
-    let locks = store::connect(store, plan.ttl, Some(plan.label.clone())).await?;
+    let locks = store::connect(store, Some(plan.label.clone())).await?;
     let ttl = plan.lock(&locks, &keys.names[0]).requested_ttl()?;
     let settings = plan.settings(ttl, plan.max_hold)?;
     let mut wanted = Wanted {
