@@ -118,7 +118,7 @@ fn redis_shard_that_is_out_of_reach_is_named() {
     let never = std::time::Duration::from_secs(600);
     let cluster = dlock_fixtures::RedisCluster::start(3, 0, never, &RedisOptions::default());
     // The doctor's own lock, and the note that a new client reads, are on the shards that clients reach.
-    let needed = ["dlock-doctor", "dlock-move/refusals"].map(|key| cluster.primary_of(key, 0).unwrap());
+    let needed = ["dlock-doctor", "dlock-move/refusals\tnote"].map(|key| cluster.primary_of(key, 0).unwrap());
     let reachable = &cluster.servers[needed[0]];
     let mut keys = (0..).map(|number| format!("k{number}"));
     let key = keys.find(|key| !needed.contains(&cluster.primary_of(key, 0).unwrap())).unwrap();

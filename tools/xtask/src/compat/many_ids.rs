@@ -16,7 +16,9 @@ pub(super) fn only_evicted_ids_are_forgotten(one: &Client, other: &Client, key: 
     expect_skip(old, key, &id(8))?;
     for client in [old, new] {
         let listed = client.expect(0, &["jobs", "--json", key])?;
-        let is_one_job = listed.stderr.is_empty() && String::from_utf8_lossy(&listed.stdout).lines().count() == 1;
+        // Release 12 warns of a Redis that evicts keys.
+        let is_quiet = String::from_utf8_lossy(&listed.stderr).lines().all(|line| line.contains("maxmemory"));
+        let is_one_job = is_quiet && String::from_utf8_lossy(&listed.stdout).lines().count() == 1;
         ensure(is_one_job, || format!("`jobs` of {} stumbles over the archive: {listed:?}", client.name))?;
     }
     // Either release forgets the archived ids. In this order, the history is full again when they are asked for.
