@@ -63,15 +63,15 @@ pub(crate) async fn used_lock_needs_no_query_and_a_client_that_looks_writes_noth
     let url = format!("{}&ttl=1h&{PATIENT}", relay.url(&server.url()));
     let locks = connect(&url).await.unwrap();
     use_lock(&locks, "one").await.unwrap();
-    // One of them reads the refusals of a move.
-    assert_eq!(count(&relay, "findAndModify"), 4);
+    // One of them, and the only query, read the refusals of a move.
+    assert_eq!((count(&relay, "findAndModify"), count(&relay, "linearizable")), (4, 1));
     assert!(!locks.inspect("one").await.unwrap().is_held());
-    assert_eq!((count(&relay, "findAndModify"), count(&relay, "linearizable")), (5, 0));
+    assert_eq!((count(&relay, "findAndModify"), count(&relay, "linearizable")), (5, 1));
 
     let config = Config::new(registry().parse(&url).unwrap().read_only());
     let info = registry().connect_with(&config).await.unwrap().inspect("one").await.unwrap();
     assert!(info.last_token.is_some(), "{info:?}");
-    assert_eq!((count(&relay, "findAndModify"), count(&relay, "linearizable")), (5, 1));
+    assert_eq!((count(&relay, "findAndModify"), count(&relay, "linearizable")), (5, 2));
 }
 
 pub(crate) async fn client_that_keeps_losing_conflicts_stops_writing() {
