@@ -1,5 +1,5 @@
-//! With the default URL, failovers of Redis must cause no violations. With `allow_two_holders=failover`, the checker
-//! must find two holders.
+//! With `wait_replicas`, failovers of Redis must cause no violations, even if they promote a replica that lags. With
+//! `allow_two_holders=failover`, the checker must find two holders.
 
 use dlock_chaos::check::History;
 use dlock_chaos::history::WorkerEvent;
@@ -50,7 +50,7 @@ fn check(store: &str) {
     let mut failovers = 0;
     let mut seeds = 1..;
     while failovers < FAILOVERS {
-        let report = one_run(store, seeds.next().unwrap_or_default());
+        let report = one_run(&format!("{store}-wait"), seeds.next().unwrap_or_default());
         assert!(report.violations.is_empty(), "{report}");
         failovers += ["kill_server", "pause_server"].iter().filter_map(|fault| report.faults.get(fault)).sum::<usize>();
     }
@@ -64,12 +64,12 @@ fn check(store: &str) {
 
 #[test]
 #[ignore = "full: ten failovers take minutes"]
-fn default_url_prevents_two_holders_with_sentinel() {
+fn wait_replicas_prevents_two_holders_with_sentinel() {
     check("redis-sentinel");
 }
 
 #[test]
 #[ignore = "full: ten failovers take minutes"]
-fn default_url_prevents_two_holders_in_a_cluster() {
+fn wait_replicas_prevents_two_holders_in_a_cluster() {
     check("redis-cluster");
 }
