@@ -27,6 +27,11 @@ impl Listing {
     }
 
     pub(super) fn add_item(&mut self, line: &str) {
+        // A type may gain an auto trait.
+        if line.starts_with("impl") && line.contains(" !") {
+            return;
+        }
+        let line = without_private_fields(line);
         let short = without_modules(line);
         if line.starts_with("impl") || line.starts_with("unsafe impl") {
             self.is_in_trait_impl = line.contains(" for ");
@@ -105,6 +110,16 @@ impl Listing {
     }
 }
 
+/// Shortens `pub struct Held(_, _)` to `pub struct Held`, because no user can count those fields.
+fn without_private_fields(line: &str) -> &str {
+    match line.rsplit_once("(_") {
+        Some((name, rest)) if line.starts_with("pub struct ") && rest.trim_start_matches([',', ' ', '_']) == ")" => {
+            name
+        }
+        _ => line,
+    }
+}
+
 fn is_in_path(c: char) -> bool {
     c.is_alphanumeric() || "_:".contains(c)
 }
@@ -143,7 +158,8 @@ mod tests {
     const OLD: &str = "\
 pub enum dlock_core::Mode
 pub dlock_core::Mode::Shared
-pub struct dlock_core::Lock
+pub struct dlock_core::Lock(_)
+impl !core::marker::Sync for dlock_core::Lock
 impl dlock_core::Lock
 pub fn dlock_core::Lock::ttl(self, core::time::Duration) -> dlock_core::types::Error
 impl core::clone::Clone for dlock_core::Lock
@@ -183,6 +199,7 @@ pub use dlocks::<<dlock_core::*>>
     #[test]
     fn additions_moved_files_and_hidden_traits_break_nothing() {
         assert_eq!(names_after(|old| old.replace("dlock_core::Hidden", "core::marker::Send")), [""; 0]);
+        assert_eq!(names_after(|old| old.replace("(_)", "(_, _)").replace("impl !", "impl ")), [""; 0]);
         assert_eq!(names_after(|old| old.replace("types::Error", "errors::kinds::Error")), [""; 0]);
         assert_eq!(names_after(|old| format!("pub fn dlock_core::Lock::label(self)\n{old}")), [""; 0]);
     }
