@@ -31,7 +31,7 @@ impl EtcdStore {
             self.renew_lease(session).await?;
         }
         if self.requests.connection.member() != member {
-            return Err(has_left());
+            return Err(left_member_error());
         }
         session.term.store(term.unwrap_or(known_term), Ordering::Relaxed);
         Ok(())
@@ -49,7 +49,7 @@ impl EtcdStore {
         let connection = &self.requests.connection;
         let mut client = connection.client().kv_client();
         let read = client.get(connection.probe_key(), Some(GetOptions::new().with_count_only()));
-        match connection.answer(self.max_silence(session), Box::pin(read)).await.ok_or_else(has_left)? {
+        match connection.answer(self.max_silence(session), Box::pin(read)).await.ok_or_else(left_member_error)? {
             Ok(response) => Ok(response.header().map(ResponseHeader::raft_term)),
             Err(error) if is_token_refused(&error) || classify(&error).0 == ErrorKind::Unauthorized => Ok(None),
             Err(error) => {
@@ -79,6 +79,6 @@ impl EtcdStore {
     }
 }
 
-fn has_left() -> Error {
+fn left_member_error() -> Error {
     Error::new(ErrorKind::Unavailable, "the client has moved to another member during a keep-alive")
 }
