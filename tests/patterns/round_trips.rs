@@ -13,25 +13,41 @@ fn round_trips_of<T>(relay: &Relay, call: impl FnOnce() -> T) -> (T, usize) {
     (result, relay.round_trips().saturating_sub(pings))
 }
 
+/// Returns the most round trips that one acquire or release of a thousand free keys has taken.
+fn most_for_thousand_keys(name: &str, parameters: &str) -> usize {
+    let (server, url) = Store::named(name).unwrap().start();
+    let relay = Relay::to(server.port());
+    let url = with_parameters(&url, PATIENT);
+    let through = with_parameters(&relay.url(&url), parameters);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let connect = || runtime.block_on(async { dlocks::connect(&through).await }).unwrap();
+    // The keys are new, then in the client's cache, and then used but unknown to the client.
+    let first = connect();
+    let counts = [&first, &first, &connect()].map(|locks| {
+        let all = locks.all((0..1_000).map(|key| format!("item/{key}"))).ttl(Duration::from_secs(600));
+        let (guard, to_acquire) = round_trips_of(&relay, || runtime.block_on(async { all.acquire().await }).unwrap());
+        assert_eq!(dlocks::blocking::connect(&url).unwrap().list("item/").count(), 1_000);
+        let ((), to_release) = round_trips_of(&relay, || runtime.block_on(async { guard.release().await }).unwrap());
+        println!("{name}?{parameters}: {to_acquire} round trips to acquire, {to_release} to release");
+        to_acquire.max(to_release)
+    });
+    counts.into_iter().max().unwrap()
+}
+
+/// The relay adds up the requests and logins of all connections. A client's own thread sends what has gathered while the
+/// caller still adds to it, so the scheduler decides into how many parallel requests one round trip falls. On one thread
+/// and with the smallest pool, it does not.
 #[test]
 fn thousand_free_keys_take_a_few_round_trips() {
-    for name in ["redis-volatile", "postgres", "mariadb"] {
-        let (server, url) = Store::named(name).unwrap().start();
-        let relay = Relay::to(server.port());
-        let through = with_parameters(&relay.url(&url), PATIENT);
-        // The keys are new, then in the client's cache, and then used but unknown to the client.
-        let first = dlocks::blocking::connect(&through).unwrap();
-        for locks in [&first, &first, &dlocks::blocking::connect(&through).unwrap()] {
-            let all = locks.all((0..1_000).map(|key| format!("item/{key}"))).ttl(Duration::from_secs(600));
-            let (guard, to_acquire) = round_trips_of(&relay, || all.acquire().unwrap());
-            assert_eq!(
-                dlocks::blocking::connect(&with_parameters(&url, PATIENT)).unwrap().list("item/").count(),
-                1_000
-            );
-            let ((), to_release) = round_trips_of(&relay, || guard.release().unwrap());
-            println!("{name}: {to_acquire} round trips to acquire, {to_release} to release");
-            assert!(to_acquire <= 30 && to_release <= 30, "{name}: {to_acquire} and {to_release}");
-        }
+    for (name, pool) in [("redis-volatile", ""), ("postgres", "&pool=2"), ("mariadb", "&pool=2")] {
+        assert!(most_for_thousand_keys(name, &format!("own_thread=false{pool}")) <= 30, "{name}");
+    }
+}
+
+#[test]
+fn thousand_free_keys_share_their_requests_on_the_clients_own_thread() {
+    for name in ["redis-volatile", "postgres"] {
+        assert!(most_for_thousand_keys(name, "own_thread=true") <= 200, "{name}");
     }
 }
 
