@@ -29,6 +29,12 @@ pub(crate) trait Witness: Send + Sync {
     /// Resolves when so many have heard the primary after `since` that the others are no majority. Returns that time,
     /// or `None` if the primary has been replaced.
     async fn heard(self: Arc<Self>, primary: &Link, since: Moment) -> Option<Moment>;
+
+    /// Whether a planned failover has begun by now. It replaces a primary that all of them hear, and may promote the
+    /// replica that the client does not wait for. In a cluster, such a primary stops writing by itself.
+    async fn knows_of_failover(&self, _primary: &Address) -> bool {
+        false
+    }
 }
 
 /// What a write needs before it counts.
@@ -122,8 +128,9 @@ impl Link {
         let now = context.clock.now();
         let since = locked(&self.replicas.state).lost_one_at.max(now - HEARD);
         let is_heard = async {
+            let is_failing_over = witness.knows_of_failover(&self.address).await;
             let mut heard_at = self.replicas.heard_at.lock().await;
-            if *heard_at < Some(since) {
+            if is_failing_over || *heard_at < Some(since) {
                 *heard_at = witness.heard(self, since).await;
             }
             heard_at.is_some()

@@ -188,6 +188,18 @@ impl Witness for Shared {
         }
         None
     }
+
+    /// Only the Sentinel that runs a planned failover knows of it, so this asks all that respond.
+    async fn knows_of_failover(&self, primary: &Address) -> bool {
+        let clock = &self.context.clock;
+        let now = clock.now();
+        let mut reports = self.reports.subscribe();
+        self.polls.send_replace(());
+        let have_answered = |reports: &Reports| reports.has_no_answer_from(now - ASK_AGAIN * 2..now);
+        clock.timeout_at(now + ASK_AGAIN / 2, async { drop(reports.wait_for(have_answered).await) }).await;
+        let reports = self.reports.borrow();
+        reports.primary() != Some(primary) || reports.is_failing_over()
+    }
 }
 
 impl Shared {

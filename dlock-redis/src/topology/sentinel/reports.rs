@@ -7,6 +7,7 @@ use dlock_core::__private::Risk;
 use dlock_core::{Diagnosis, Error, ErrorKind, Moment, Result};
 use std::cmp::Reverse;
 use std::collections::HashSet;
+use std::ops::Range;
 use std::time::Duration;
 
 /// One answer of a Sentinel. A field is `None` if the user may not read it.
@@ -323,6 +324,11 @@ impl Reports {
 
     pub(super) fn is_newer_than(&self, moment: Moment) -> bool {
         self.sentinels.iter().filter_map(|one| one.answer.as_ref()).all(|(_, asked)| *asked >= moment)
+    }
+
+    /// Whether each Sentinel has answered a later request, or has been silent since before this time.
+    pub(super) fn has_no_answer_from(&self, time: Range<Moment>) -> bool {
+        self.sentinels.iter().filter_map(|one| one.answer.as_ref()).all(|(_, asked)| !time.contains(asked))
     }
 
     pub(super) fn is_failing_over(&self) -> bool {
