@@ -80,6 +80,9 @@ struct Run {
     /// How many stores to test at once; higher values finish sooner, but slow down each store
     #[arg(long, default_value_t = 1)]
     at_once: usize,
+    /// Let every second worker run this dlock-chaos, which was built from the last release
+    #[arg(long, value_name = "PATH")]
+    beside: Option<PathBuf>,
     /// The folder for the histories
     #[arg(long, default_value = "target/histories")]
     histories: PathBuf,
@@ -144,6 +147,7 @@ fn run_stores(options: &Run) -> Result<(), String> {
     let run_store = |name: &String| {
         let report = run(&RunOptions {
             program: program.clone(),
+            beside: options.beside.clone(),
             store: Store::named(name)?,
             length: Duration::from_secs_f64(options.minutes.clamp(0.05, 1_440.0) * 60.0),
             seed,

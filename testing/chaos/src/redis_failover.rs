@@ -2,8 +2,7 @@
 //! is a failover:
 //!
 //! - A kill hits a primary, and lasts at least until a replica has taken over.
-//! - A pause cuts a primary off from its replicas, and then promotes one of them. The former primary keeps serving its
-//!   clients.
+//! - A pause promotes a replica, while the former primary keeps serving its clients. See [`Promotion`].
 
 use dlock_fixtures::{RedisCluster, RedisOptions, RedisSentinels, RedisServer, TestServer, wait_until};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -23,19 +22,33 @@ pub(crate) struct Deployment {
     is_cluster: bool,
     /// The query of the URL.
     parameters: &'static str,
+    promotion: Promotion,
+}
+
+/// How a pause replaces a primary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Promotion {
+    /// In turn, the primary hangs until it is replaced, and an operator asks for a failover.
+    Ordinary,
+    /// An operator promotes a replica whose link is down, and so discards writes. Only `wait_replicas` survives that.
+    Forced,
 }
 
 /// The deployments by name. Those that accept the risk are controls, in which the checker must find two holders.
 pub(crate) const DEPLOYMENTS: [(&str, Deployment); 6] = [
-    ("redis-sentinel", Deployment { is_cluster: false, parameters: "" }),
-    ("redis-cluster", Deployment { is_cluster: true, parameters: "" }),
-    ("redis-sentinel-wait", Deployment { is_cluster: false, parameters: "?wait_replicas=2" }),
-    ("redis-cluster-wait", Deployment { is_cluster: true, parameters: "?wait_replicas=2" }),
-    ("redis-sentinel-control", Deployment { is_cluster: false, parameters: "?allow_two_holders=failover" }),
-    ("redis-cluster-control", Deployment { is_cluster: true, parameters: "?allow_two_holders=failover" }),
+    ("redis-sentinel", Deployment { is_cluster: false, parameters: "", promotion: Promotion::Ordinary }),
+    ("redis-cluster", Deployment { is_cluster: true, parameters: "", promotion: Promotion::Ordinary }),
+    ("redis-sentinel-wait", Deployment::forced(false, "?wait_replicas=2")),
+    ("redis-cluster-wait", Deployment::forced(true, "?wait_replicas=2")),
+    ("redis-sentinel-control", Deployment::forced(false, "?allow_two_holders=failover")),
+    ("redis-cluster-control", Deployment::forced(true, "?allow_two_holders=failover")),
 ];
 
 impl Deployment {
+    const fn forced(is_cluster: bool, parameters: &'static str) -> Self {
+        Self { is_cluster, parameters, promotion: Promotion::Forced }
+    }
+
     pub(crate) fn start(self) -> Box<dyn TestServer> {
         let options = RedisOptions::default();
         let servers = if self.is_cluster {
@@ -48,7 +61,7 @@ impl Deployment {
 
     /// The URL for a Sentinel or a cluster node at this port. Clients reach the primaries directly.
     pub(crate) fn url(self, port: u16) -> String {
-        let Self { is_cluster, parameters } = self;
+        let Self { is_cluster, parameters, .. } = self;
         let (variant, service) = if is_cluster { ("", "") } else { ("+sentinel", RedisSentinels::SERVICE) };
         format!("redis{variant}://127.0.0.1:{port}/{service}{parameters}")
     }
@@ -100,6 +113,26 @@ impl Failovers {
         (primary, (0..self.all().len()).filter(follows).collect())
     }
 
+    fn ask_for_failover(&self, replica: usize, in_a_cluster: &[&str]) {
+        match &self.servers {
+            Servers::Sentinel(deployment) => deployment.fail_over(),
+            Servers::Cluster(_) => self.all()[replica].expect_ok(in_a_cluster),
+        }
+    }
+
+    fn force_promotion(&self, replicas: &[usize]) {
+        let servers = || replicas.iter().map(|at| &self.all()[*at]);
+        for replica in servers() {
+            // With a password that the primary does not have, the replica can't connect again.
+            replica.expect_ok(&["CONFIG", "SET", "masterauth", "held back"]);
+            replica.command(&["CLIENT", "KILL", "TYPE", "master"]);
+        }
+        std::thread::sleep(HELD_BACK);
+        self.ask_for_failover(replicas[0], &["CLUSTER", "FAILOVER", "TAKEOVER"]);
+        self.wait_for_promotion(replicas);
+        servers().for_each(|replica| replica.expect_ok(&["CONFIG", "SET", "masterauth", ""]));
+    }
+
     fn wait_for_promotion(&self, replicas: &[usize]) {
         wait_until("a replica has taken over", FAILOVER_LIMIT, || {
             std::thread::sleep(Duration::from_millis(100));
@@ -144,20 +177,18 @@ impl TestServer for Failovers {
     }
 
     fn pause(&self) {
-        let (_, replicas) = self.next_victim();
-        let servers = || replicas.iter().map(|at| &self.all()[*at]);
-        for replica in servers() {
-            // With a password that the primary does not have, the replica can't connect again.
-            replica.expect_ok(&["CONFIG", "SET", "masterauth", "held back"]);
-            replica.command(&["CLIENT", "KILL", "TYPE", "master"]);
+        let (primary, replicas) = self.next_victim();
+        if self.deployment.promotion == Promotion::Forced {
+            return self.force_promotion(&replicas);
         }
-        std::thread::sleep(HELD_BACK);
-        match &self.servers {
-            Servers::Sentinel(deployment) => deployment.fail_over(),
-            Servers::Cluster(_) => self.all()[replicas[0]].expect_ok(&["CLUSTER", "FAILOVER", "TAKEOVER"]),
+        if self.count.load(Ordering::Relaxed).is_multiple_of(2) {
+            self.all()[primary].pause();
+            self.wait_for_promotion(&replicas);
+            self.all()[primary].resume();
+        } else {
+            self.ask_for_failover(replicas[0], &["CLUSTER", "FAILOVER"]);
+            self.wait_for_promotion(&replicas);
         }
-        self.wait_for_promotion(&replicas);
-        servers().for_each(|replica| replica.expect_ok(&["CONFIG", "SET", "masterauth", ""]));
     }
 
     fn resume(&self) {}

@@ -25,6 +25,8 @@ pub struct RunOptions {
     /// The path of the `dlock-chaos` program. The workers and the resource each run this program in a separate
     /// process.
     pub program: PathBuf,
+    /// The same program of another release, which every second worker runs.
+    pub beside: Option<PathBuf>,
     /// The store to test.
     pub store: &'static Store,
     /// How long to inject faults.
@@ -286,7 +288,10 @@ fn worker_command(
     let options = options.clone();
     let folder = folder.to_owned();
     Box::new(move |restarts| {
-        let mut command = Command::new(&options.program);
+        let mut command = Command::new(match &options.beside {
+            Some(other) if worker % 2 == 1 => other,
+            _ => &options.program,
+        });
         // In the last step of a move, some workers keep the URL of both stores.
         let leaves = restarts % 2 == 1 && may_leave_old_store.load(Ordering::Acquire);
         let url = moving::new_half(&url).filter(|_| leaves).unwrap_or(&url);

@@ -14,6 +14,7 @@ const FAILOVERS: usize = 10;
 fn one_run(store: &str, seed: u64) -> Report {
     let options = RunOptions {
         program: PathBuf::from(env!("CARGO_BIN_EXE_dlock-chaos")),
+        beside: None,
         store: Store::named(store).expect("the store exists"),
         length: Duration::from_secs(40),
         seed,

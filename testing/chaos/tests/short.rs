@@ -9,6 +9,7 @@ use std::time::Duration;
 fn short_run(store: &str, checks: bool, seed: u64) -> Report {
     let options = RunOptions {
         program: PathBuf::from(env!("CARGO_BIN_EXE_dlock-chaos")),
+        beside: None,
         store: Store::named(store).expect("the store exists"),
         length: Duration::from_secs(10),
         seed,
