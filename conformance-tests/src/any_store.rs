@@ -2,7 +2,8 @@
 
 use async_trait::async_trait;
 use dlock_core::backend::record::{
-    Change, ClockReading, GrantPause, Purge, Record, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
+    Change, ClockReading, GrantPause, Inboxes, Purge, Record, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
+    WithInbox,
 };
 use dlock_core::backend::{Capabilities, NoteStore};
 use dlock_core::{Clock, Diagnosis, HolderId, LockKey, Moment, Result, Ttl};
@@ -60,6 +61,11 @@ impl AnyVersion {
     /// Returns other versions that a loose comparison takes for this one. There are none unless the version is an
     /// integer or plain text.
     pub(crate) fn similar(&self) -> Vec<Self> {
+        let with_inbox =
+            [Self::similar_with_inbox::<u64>, Self::similar_with_inbox::<i64>, Self::similar_with_inbox::<String>];
+        if let Some(similar) = with_inbox.iter().find_map(|similar| similar(self)) {
+            return similar;
+        }
         let numbers = |number: i128| {
             let others = [number / 10, number % 10, number % 100, number * 10, number + 1, number - 1, number + 256];
             let wrapped = [16, 31, 32].map(|bits| number + (1 << bits));
@@ -92,6 +98,14 @@ impl AnyVersion {
         let has_both_cases = has_words && !text.starts_with("W/") && !cases.contains(text);
         let cases = cases.into_iter().filter(|_| has_both_cases).map(Self::new);
         changes.into_iter().chain(replacements).map(change).chain(cases).collect()
+    }
+
+    /// Like [`similar`](Self::similar), if the version is a `WithInbox<V>`.
+    fn similar_with_inbox<V: Clone + PartialEq + fmt::Debug + Send + Sync + 'static>(&self) -> Option<Vec<Self>> {
+        let WithInbox::<V> { version, inbox } = (*self.0).as_any().downcast_ref()?;
+        let with_inbox =
+            |other: &Self| Self::new(WithInbox { version: other.get::<V>().clone(), inbox: inbox.clone() });
+        Some(Self::new(version.clone()).similar().iter().map(with_inbox).collect())
     }
 
     fn get<V: 'static>(&self) -> &V {
@@ -208,6 +222,10 @@ impl<S: RecordStore> RecordStore for Erased<S> {
         self.0.expect_turn(key, waiter, record)
     }
 
+    fn inboxes(&self) -> Option<&dyn Inboxes<AnyVersion>> {
+        self.0.inboxes().and(Some(self))
+    }
+
     fn gates(&self) -> Option<&dyn dlock_core::__private::gate::Gates<AnyVersion>> {
         None
     }
@@ -278,6 +296,27 @@ impl<S: RecordStore> RecordStore for Erased<S> {
     #[cfg(unix)]
     fn liveness_fd(&self) -> Option<std::os::fd::OwnedFd> {
         self.0.liveness_fd()
+    }
+}
+
+impl<S: RecordStore> Erased<S> {
+    fn typed_inboxes(&self) -> &dyn Inboxes<S::Version> {
+        self.0.inboxes().expect("the store has declared inboxes")
+    }
+}
+
+#[async_trait]
+impl<S: RecordStore> Inboxes<AnyVersion> for Erased<S> {
+    fn inbox<'a>(&self, version: &'a AnyVersion) -> &'a [String] {
+        self.typed_inboxes().inbox(version.get())
+    }
+
+    async fn post(&self, key: &LockKey, text: &str, answer_by: Moment) -> Result<Option<Snapshot<AnyVersion>>> {
+        Ok(self.typed_inboxes().post(key, text, answer_by).await?.map(erase))
+    }
+
+    async fn swap_and_keep(&self, change: &Change<AnyVersion>, text: &str) -> Result<SwapOutcome<AnyVersion>> {
+        self.typed_inboxes().swap_and_keep(&typed(change), text).await.map(erase_outcome)
     }
 }
 

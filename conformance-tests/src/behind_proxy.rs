@@ -4,7 +4,8 @@ use crate::Proxy;
 use crate::any_store::{AnyRecordStore, AnyVersion};
 use async_trait::async_trait;
 use dlock_core::backend::record::{
-    Change, ClockReading, GrantPause, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
+    Change, ClockReading, GrantPause, Inboxes, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome,
+    WaiterNotifier,
 };
 use dlock_core::backend::{Capabilities, Note, NoteStore};
 use dlock_core::{Clock, Diagnosis, Error, ErrorKind, HolderId, LockKey, Moment, Result, Ttl};
@@ -158,6 +159,11 @@ impl RecordStore for BehindProxy {
 
     fn max_bulk_size(&self) -> usize {
         self.store.max_bulk_size()
+    }
+
+    /// The group `inboxes` calls the store directly.
+    fn inboxes(&self) -> Option<&dyn Inboxes<AnyVersion>> {
+        None
     }
 
     fn gates(&self) -> Option<&dyn dlock_core::__private::gate::Gates<AnyVersion>> {

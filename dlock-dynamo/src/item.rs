@@ -4,16 +4,21 @@ use crate::error::corrupt;
 use crate::schema::KEY;
 use aws_sdk_dynamodb::primitives::{DateTime, DateTimeFormat};
 use aws_sdk_dynamodb::types::AttributeValue;
-use dlock_core::backend::record::{ClockReading, Record, Snapshot};
+use dlock_core::backend::record::{ClockReading, Record, Snapshot, WithInbox};
 use dlock_core::{Error, ErrorKind, LockKey, Result};
 use std::collections::HashMap;
 use std::time::SystemTime;
 
 pub(crate) type Item = HashMap<String, AttributeValue>;
 
+/// A post changes only the inbox, so a write compares the attribute [`VERSION`] and the length of the inbox.
+pub(crate) type Version = WithInbox<u64>;
+
 /// The version of the record: 64 random bits in hexadecimal, new for each write (rule E2).
 pub(crate) const VERSION: &str = "version";
 pub(crate) const RECORD: &str = "record";
+/// A list of strings. Each write replaces the whole item, so it only grows while [`VERSION`] stays the same.
+pub(crate) const INBOX: &str = "inbox";
 /// No client has written the item after this time. Each write replaces the whole item, so a client that lacks this
 /// attribute removes it.
 pub(crate) const WRITTEN: &str = "written";
@@ -30,6 +35,11 @@ const LONGEST_LABELS: usize = 200;
 
 pub(crate) fn version_value(version: u64) -> AttributeValue {
     AttributeValue::S(format!("{version:016x}"))
+}
+
+/// What the condition of a write compares: the attribute [`VERSION`], and the length of the inbox.
+pub(crate) fn condition_of(version: &Version) -> (AttributeValue, usize) {
+    (version_value(version.version), version.inbox.len())
 }
 
 pub(crate) fn to_item(key: &LockKey, version: u64, record: &Record) -> Item {
@@ -73,14 +83,16 @@ pub(crate) fn text<'a>(item: &'a Item, name: &str) -> Result<&'a str> {
     }
 }
 
-pub(crate) fn from_item(item: Option<&Item>, reading: Option<ClockReading>) -> Result<Snapshot<u64>> {
+pub(crate) fn from_item(item: Option<&Item>, reading: Option<ClockReading>) -> Result<Snapshot<Version>> {
     let Some(item) = item else { return Ok(Snapshot::new(None, reading)) };
     let version = text(item, VERSION)?;
     let digits =
         Some(version).filter(|digits| digits.len() == 16 && digits.bytes().all(|digit| digit.is_ascii_hexdigit()));
     let version = digits.and_then(|digits| u64::from_str_radix(digits, 16).ok());
     let version = version.ok_or_else(|| corrupt("the version is not 16 hexadecimal digits"))?;
-    Snapshot::decode(Some((version, text(item, RECORD)?)), reading)
+    let texts = item.get(INBOX).and_then(|inbox| inbox.as_l().ok()).into_iter().flatten();
+    let inbox = texts.map(|text| text.as_s().cloned().unwrap_or_default()).collect();
+    Snapshot::decode(Some((Version { version, inbox }, text(item, RECORD)?)), reading)
 }
 
 /// Returns the partition key of a lock.
@@ -123,7 +135,7 @@ mod tests {
         let item = to_item(&key, 0xab, &record);
         assert_eq!(item[VERSION], AttributeValue::S("00000000000000ab".into()));
         let snapshot = from_item(Some(&item), None).unwrap();
-        assert_eq!((snapshot.record, snapshot.version), (record, Some(0xab)));
+        assert_eq!((snapshot.record, snapshot.version), (record, Some(Version::written(0xab, None))));
         assert_eq!(key_of(&item).unwrap(), key);
         assert!(from_item(None, None).unwrap().version.is_none());
     }

@@ -7,6 +7,7 @@ mod connect;
 mod connections;
 mod error;
 pub mod fence;
+mod inbox;
 mod item;
 mod notes;
 mod purge;

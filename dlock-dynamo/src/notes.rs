@@ -28,7 +28,7 @@ impl NoteStore for DynamoStore {
     async fn swap_note(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<bool> {
         let mut item = to_item(&LockKey::new(format!("{name}{NOTE_MARK}"))?, random_id(), &Record::default());
         item.insert(NOTE.to_owned(), AttributeValue::S(text.to_owned()));
-        let expected = expected.map(|note| AttributeValue::S(note.version.clone()));
+        let expected = expected.map(|note| (AttributeValue::S(note.version.clone()), 0));
         self.put(|| item.clone(), expected, self.default_answer_by()).await?.into_met(&self.inner.settings.table)
     }
 

@@ -1,6 +1,6 @@
 //! Finds and deletes the items of unused locks. The service does not tell when an item was written, so the item does.
 
-use crate::item::{VERSION, dated, from_item, is_note, key_of, lock_id, version_value, written};
+use crate::item::{VERSION, Version, condition_of, dated, from_item, is_note, key_of, lock_id, version_value, written};
 use crate::requester::CLOCK_DOUBT;
 use crate::schema::KEY;
 use crate::store::DynamoStore;
@@ -15,7 +15,11 @@ use std::time::Duration;
 
 #[async_trait]
 impl Purge for DynamoStore {
-    fn scan_unused(&self, prefix: &str, unused_for: Duration) -> BoxStream<'static, Result<(LockKey, Snapshot<u64>)>> {
+    fn scan_unused(
+        &self,
+        prefix: &str,
+        unused_for: Duration,
+    ) -> BoxStream<'static, Result<(LockKey, Snapshot<Version>)>> {
         let this = self.clone();
         // An item's time is ahead by a margin. A purge asks for an hour or more, and keeps all of it. Shorter times
         // keep their share.
@@ -34,21 +38,22 @@ impl Purge for DynamoStore {
                 // The item lacks the attribute `written`, so its time starts now. The version stays, because the
                 // record does.
                 let with_date = || dated(item.clone(), this.inner.requester.latest_time());
-                let reply = this.put(with_date, snapshot.version.map(version_value), this.default_answer_by()).await?;
+                let reply =
+                    this.put(with_date, snapshot.version.as_ref().map(condition_of), this.default_answer_by()).await?;
                 reply.into_met(&this.inner.settings.table).map(|_| None)
             }
         });
         unused.boxed()
     }
 
-    async fn delete(&self, key: &LockKey, version: &u64) -> Result<bool> {
+    async fn delete(&self, key: &LockKey, version: &Version) -> Result<bool> {
         let table = &self.inner.settings.table;
         let delete =
             self.inner.client.delete_item().table_name(table).key(KEY, AttributeValue::S(lock_id(key)?.to_owned()));
         let delete = delete
             .condition_expression("#v = :v")
             .expression_attribute_names("#v", VERSION)
-            .expression_attribute_values(":v", version_value(*version));
+            .expression_attribute_values(":v", version_value(version.version));
         let send = |timing| delete.clone().customize().interceptor(timing).send();
         self.inner.requester.send(self.default_answer_by(), send).await?.into_met(table)
     }

@@ -1,7 +1,7 @@
 //! [`DynamoStore`]: stores lock records as items of a table.
 
 use crate::config::Settings;
-use crate::item::{Item, VERSION, dated, from_item, is_note, key_of, lock_id, to_item, version_value};
+use crate::item::{INBOX, Item, VERSION, Version, condition_of, dated, from_item, is_note, key_of, lock_id, to_item};
 use crate::region::RegionCheck;
 use crate::requester::{Reply, Requester};
 use crate::schema::KEY;
@@ -10,7 +10,9 @@ use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::error::SdkError;
 use aws_sdk_dynamodb::operation::put_item::{PutItemError, PutItemOutput};
 use aws_sdk_dynamodb::types::{AttributeValue, ReturnValuesOnConditionCheckFailure};
-use dlock_core::backend::record::{Change, ClockReading, Purger, RecordBackend, RecordStore, Snapshot, SwapOutcome};
+use dlock_core::backend::record::{
+    Change, ClockReading, Inboxes, Purger, RecordBackend, RecordStore, Snapshot, SwapOutcome,
+};
 use dlock_core::backend::{Capabilities, NoteStore, random_id};
 use dlock_core::{Clock, Diagnosis, Effect, Error, HolderId, LockKey, Moment, Result};
 use futures_core::stream::BoxStream;
@@ -29,7 +31,7 @@ pub type DynamoBackend = RecordBackend<DynamoStore>;
 ///
 /// Each lock is one item. The partition key is the string `lock_key`, and there is no sort key. `dlock init` creates
 /// the table, and `table_command` returns the same as an AWS command. The attributes `holders`, `token` and `expires`
-/// are only for display.
+/// are only for display. A busy lock also has its [inbox](Inboxes), as the list `inbox`.
 ///
 /// A note, such as a job's history, is an item whose key ends in U+FDD0 and `dlock note`. Its text is in the attribute
 /// `note`, next to the record of a free lock. dlock rejects a lock with such a key.
@@ -72,24 +74,71 @@ impl DynamoStore {
         Ok((output.item, reading))
     }
 
-    /// Writes an item if it has the version `expected`, or else if it does not exist.
+    /// Writes an item if it meets the [condition](condition_of) `expected`, or else if it does not exist.
     pub(crate) async fn put(
         &self,
         item: impl Fn() -> Item + Send + Sync,
-        expected: Option<AttributeValue>,
+        expected: Option<(AttributeValue, usize)>,
         answer_by: Moment,
     ) -> Result<Reply<PutItemOutput, PutItemError>> {
         let put = self.inner.client.put_item().table_name(&self.inner.settings.table);
         let put = put.return_values_on_condition_check_failure(ReturnValuesOnConditionCheckFailure::AllOld);
         let put = match expected {
             None => put.condition_expression("attribute_not_exists(#k)").expression_attribute_names("#k", KEY),
-            Some(expected) => put
-                .condition_expression("#v = :v")
+            Some((version, texts)) => put
+                .condition_expression("#v = :v AND (attribute_not_exists(#i) OR size(#i) = :n)")
                 .expression_attribute_names("#v", VERSION)
-                .expression_attribute_values(":v", expected),
+                .expression_attribute_names("#i", INBOX)
+                .expression_attribute_values(":v", version)
+                .expression_attribute_values(":n", AttributeValue::N(texts.to_string())),
         };
         let send = |timing| put.clone().set_item(Some(item())).customize().interceptor(timing).send();
         self.inner.requester.send(answer_by, send).await
+    }
+
+    /// Writes a record, and leaves `kept` in its inbox.
+    pub(crate) async fn write(&self, change: &Change<Version>, kept: Option<&str>) -> Result<SwapOutcome<Version>> {
+        let this = &*self.inner;
+        lock_id(&change.key)?;
+        let version = random_id();
+        let item = || {
+            let mut item = to_item(&change.key, version, &change.next);
+            item.extend(
+                kept.map(|text| (INBOX.to_owned(), AttributeValue::L(vec![AttributeValue::S(text.to_owned())]))),
+            );
+            dated(item, this.requester.latest_time())
+        };
+        let written = |reading| SwapOutcome::Written { version: Some(Version::written(version, kept)), reading };
+        let put = async {
+            self.refuse_wrong_region(&change.next)?;
+            self.put(item, change.expected.as_ref().map(condition_of), change.answer_by).await
+        };
+        let reply = join(put, Box::pin(self.recheck_region(change.answer_by))).await.0?;
+        self.refuse_wrong_region(&change.next).map_err(|error| error.with_effect(Effect::Unknown))?;
+        if let Err(SdkError::ServiceError(error)) = &reply.result
+            && let PutItemError::ConditionalCheckFailedException(failed) = error.err()
+        {
+            let present = match failed.item() {
+                Some(item) => from_item(Some(item), reply.reading)?,
+                // The service does not always return the item, so fetch it with a separate read. If this read fails,
+                // dlock-core reads the record again.
+                None => {
+                    dlock_core::__private::report_round_trip();
+                    match self.read(&change.key, change.answer_by).await {
+                        Ok(present) => present,
+                        Err(_) => return Ok(SwapOutcome::Conflict(None)),
+                    }
+                }
+            };
+            // A duplicate of this request may already have written the item.
+            return Ok(if present.version.as_ref().is_some_and(|present| present.version == version) {
+                written(present.reading)
+            } else {
+                SwapOutcome::Conflict(Some(present))
+            });
+        }
+        let (_, reading) = reply.into_output(&this.settings.table)?;
+        Ok(written(reading))
     }
 
     /// The items whose keys begin with `prefix`.
@@ -129,7 +178,7 @@ impl DynamoStore {
 
 #[async_trait]
 impl RecordStore for DynamoStore {
-    type Version = u64;
+    type Version = Version;
 
     fn name(&self) -> &'static str {
         "dynamodb"
@@ -151,49 +200,26 @@ impl RecordStore for DynamoStore {
         self.inner.settings.polling.clock_margin
     }
 
-    async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<u64>> {
+    async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<Version>> {
         let (item, reading) = self.get(lock_id(key)?, answer_by.min(self.default_answer_by())).await?;
         from_item(item.as_ref(), reading)
     }
 
-    async fn swap(&self, change: &Change<u64>) -> Result<SwapOutcome<u64>> {
-        let this = &*self.inner;
-        lock_id(&change.key)?;
-        let version = random_id();
-        let item = || dated(to_item(&change.key, version, &change.next), this.requester.latest_time());
-        let put = async {
-            self.refuse_wrong_region(&change.next)?;
-            self.put(item, change.expected.map(version_value), change.answer_by).await
-        };
-        let reply = join(put, Box::pin(self.recheck_region(change.answer_by))).await.0?;
-        self.refuse_wrong_region(&change.next).map_err(|error| error.with_effect(Effect::Unknown))?;
-        if let Err(SdkError::ServiceError(error)) = &reply.result
-            && let PutItemError::ConditionalCheckFailedException(failed) = error.err()
-        {
-            let present = match failed.item() {
-                Some(item) => from_item(Some(item), reply.reading)?,
-                // The service does not always return the item, so fetch it with a separate read. If this read fails,
-                // dlock-core reads the record again.
-                None => {
-                    dlock_core::__private::report_round_trip();
-                    match self.read(&change.key, change.answer_by).await {
-                        Ok(present) => present,
-                        Err(_) => return Ok(SwapOutcome::Conflict(None)),
-                    }
-                }
-            };
-            // A duplicate of this request may already have written the item.
-            return Ok(if present.version == Some(version) {
-                SwapOutcome::Written { version: Some(version), reading: present.reading }
-            } else {
-                SwapOutcome::Conflict(Some(present))
-            });
-        }
-        let (_, reading) = reply.into_output(&this.settings.table)?;
-        Ok(SwapOutcome::Written { version: Some(version), reading })
+    fn inboxes(&self) -> Option<&dyn Inboxes<Version>> {
+        Some(self)
     }
 
-    async fn wait_for_change(&self, _: &LockKey, _: &HolderId, _since: Option<&u64>, _at_most: Duration) -> Result<()> {
+    async fn swap(&self, change: &Change<Version>) -> Result<SwapOutcome<Version>> {
+        self.write(change, None).await
+    }
+
+    async fn wait_for_change(
+        &self,
+        _: &LockKey,
+        _: &HolderId,
+        _since: Option<&Version>,
+        _at_most: Duration,
+    ) -> Result<()> {
         self.inner.settings.polling.pause(&self.inner.requester.clock).await;
         Ok(())
     }
@@ -203,7 +229,9 @@ impl RecordStore for DynamoStore {
     }
 
     async fn diagnose(&self) -> Result<Diagnosis> {
-        self.diagnose_region().await
+        let mut diagnosis = self.diagnose_region().await?;
+        self.diagnose_posts(&mut diagnosis).await?;
+        Ok(diagnosis)
     }
 
     async fn close(&self) -> Result<()> {
@@ -211,7 +239,7 @@ impl RecordStore for DynamoStore {
         Ok(())
     }
 
-    fn scan(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<u64>)>> {
+    fn scan(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<Version>)>> {
         let locks = self.items(prefix).try_filter(|(item, _)| ready(!is_note(item)));
         let records = locks.map(|found| {
             let (item, reading) = found?;

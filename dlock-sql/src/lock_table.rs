@@ -11,6 +11,7 @@ use crate::options::SqlOptions;
 use crate::promotion::marker;
 use crate::schema::index::Index;
 use crate::schema::{self, Found, VERSION};
+use crate::statements::inbox::Version;
 use crate::statements::reply::{Reply, snapshot};
 use crate::statements::table_name::TableName;
 use crate::statements::{Arg, Statements};
@@ -177,7 +178,7 @@ impl<DB: Dialect> LockTable<DB> {
         DB::endpoint(&self.connections.pool.connect_options()).address()
     }
 
-    pub(crate) async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<i64>> {
+    pub(crate) async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<Version>> {
         let sent = Clock::system().now();
         let reply = self.run(&self.sql.read, &[Arg::key(key)], answer_by).await?;
         snapshot(reply.rows.first().ok_or_else(no_row)?, sent)

@@ -9,13 +9,14 @@ use crate::gate::SqlGates;
 use crate::lock_table::LockTable;
 use crate::notes::Notes;
 use crate::options::SqlOptions;
-use crate::statements::reply::listed;
+use crate::statements::inbox::Version;
+use crate::statements::reply::{listed, snapshot};
 use crate::statements::swap::Swap;
 use crate::statements::{Arg, NOTE_MARK, PAGE};
 use async_trait::async_trait;
 use dlock_core::__private::gate::Gates;
 use dlock_core::backend::record::{
-    Change, GrantPause, Purge, Purger, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
+    Change, GrantPause, Inboxes, Purge, Purger, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
 };
 use dlock_core::backend::{Capabilities, NoteStore, Wake};
 use dlock_core::{Clock, Error, HolderId, LockKey, Moment, Result, Ttl};
@@ -122,7 +123,15 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         Ok(store)
     }
 
-    fn scan_with(&self, sql: &str, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<i64>)>> {
+    async fn write(&self, change: &Change<Version>, kept: Option<&str>) -> Result<SwapOutcome<Version>> {
+        let swap = Swap::new(change, kept);
+        let statement = if change.expected.is_some() { &self.table.sql.update } else { &self.table.sql.insert };
+        let reply = self.table.write(statement, &swap.args(), change.answer_by).await?;
+        self.table.check_server_in_background();
+        swap.outcome(&reply)
+    }
+
+    fn scan_with(&self, sql: &str, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<Version>)>> {
         let table = self.table.clone();
         let sql = format!("{sql} AND l.key NOT LIKE '%{NOTE_MARK}'");
         let prefix = prefix.to_owned();
@@ -139,7 +148,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
 
 #[async_trait]
 impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
-    type Version = i64;
+    type Version = Version;
 
     fn name(&self) -> &'static str {
         DB::URL_SCHEMES[0]
@@ -154,7 +163,7 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
         self.table.options.clock_margin
     }
 
-    async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<i64>> {
+    async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<Version>> {
         self.table.read(key, answer_by).await
     }
 
@@ -166,23 +175,23 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
         self.table.grant_pause(ttl, answer_by).await
     }
 
-    fn gates(&self) -> Option<&dyn Gates<i64>> {
+    fn gates(&self) -> Option<&dyn Gates<Version>> {
         self.gates.are_usable().then_some(&*self.gates)
     }
 
-    async fn swap(&self, change: &Change<i64>) -> Result<SwapOutcome<i64>> {
-        let swap = Swap::new(change);
-        let statement = if change.expected.is_some() { &self.table.sql.update } else { &self.table.sql.insert };
-        let reply = self.table.write(statement, &swap.args(), change.answer_by).await?;
-        self.table.check_server_in_background();
-        swap.outcome(&reply)
+    async fn swap(&self, change: &Change<Version>) -> Result<SwapOutcome<Version>> {
+        self.write(change, None).await
+    }
+
+    fn inboxes(&self) -> Option<&dyn Inboxes<Version>> {
+        Some(self)
     }
 
     fn max_batch_size(&self) -> usize {
         if self.table.updates_many.load(Ordering::Relaxed) { 100 } else { 1 }
     }
 
-    async fn swap_many(&self, changes: &[Change<i64>]) -> Result<Vec<SwapOutcome<i64>>> {
+    async fn swap_many(&self, changes: &[Change<Version>]) -> Result<Vec<SwapOutcome<Version>>> {
         let outcomes = crate::batch::swap(&self.table, changes).await?;
         self.table.check_server_in_background();
         Ok(outcomes)
@@ -192,7 +201,7 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
         if self.table.updates_many.load(Ordering::Relaxed) { 512 } else { 1 }
     }
 
-    async fn read_many(&self, keys: &[LockKey], answer_by: Moment) -> Result<Vec<Result<Snapshot<i64>>>> {
+    async fn read_many(&self, keys: &[LockKey], answer_by: Moment) -> Result<Vec<Result<Snapshot<Version>>>> {
         crate::batch::read(&self.table, keys, answer_by).await
     }
 
@@ -212,7 +221,7 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
         &self,
         _key: &LockKey,
         _waiter: &HolderId,
-        _since: Option<&i64>,
+        _since: Option<&Version>,
         at_most: Duration,
     ) -> Result<()> {
         let _waiting = self.listener.as_ref().map(|listener| listener.begin_wait());
@@ -222,11 +231,11 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
         Ok(())
     }
 
-    fn scan(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<i64>)>> {
+    fn scan(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<Version>)>> {
         self.scan_with(&self.table.sql.scan, prefix)
     }
 
-    fn scan_used(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<i64>)>> {
+    fn scan_used(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<Version>)>> {
         self.scan_with(&self.table.sql.scan_used, prefix)
     }
 
@@ -252,8 +261,30 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
 }
 
 #[async_trait]
+impl<DB: SqlDatabase> Inboxes<Version> for SqlStore<DB> {
+    fn inbox<'a>(&self, version: &'a Version) -> &'a [String] {
+        &version.inbox
+    }
+
+    async fn post(&self, key: &LockKey, text: &str, answer_by: Moment) -> Result<Option<Snapshot<Version>>> {
+        let sent = Clock::system().now();
+        let reply = self.table.write(&self.table.sql.post, &[Arg::key(key), Arg::Text(text)], answer_by).await?;
+        self.table.check_server_in_background();
+        reply.rows.last().map(|row| snapshot(row, sent)).transpose()
+    }
+
+    async fn swap_and_keep(&self, change: &Change<Version>, text: &str) -> Result<SwapOutcome<Version>> {
+        self.write(change, Some(text)).await
+    }
+}
+
+#[async_trait]
 impl<DB: SqlDatabase> Purge for SqlStore<DB> {
-    fn scan_unused(&self, prefix: &str, unused_for: Duration) -> BoxStream<'static, Result<(LockKey, Snapshot<i64>)>> {
+    fn scan_unused(
+        &self,
+        prefix: &str,
+        unused_for: Duration,
+    ) -> BoxStream<'static, Result<(LockKey, Snapshot<Version>)>> {
         // The databases can't subtract much longer times from a date.
         let seconds = i64::from(u32::try_from(unused_for.as_secs()).unwrap_or(u32::MAX));
         let pages = stream::try_unfold((self.table.clone(), Some(Vec::new())), move |(table, after)| async move {
@@ -269,12 +300,12 @@ impl<DB: SqlDatabase> Purge for SqlStore<DB> {
         pages.try_flatten().try_filter(move |(key, _)| std::future::ready(key.as_str().starts_with(&prefix))).boxed()
     }
 
-    async fn delete(&self, key: &LockKey, version: &i64) -> Result<bool> {
-        let args = [Arg::key(key), Arg::Int(Some(*version))];
+    async fn delete(&self, key: &LockKey, version: &Version) -> Result<bool> {
+        let args = [Arg::key(key), Arg::Int(Some(version.version))];
         Ok(self.table.run(&self.table.sql.purge, &args, Moment::MAX).await?.affected > 0)
     }
 
-    async fn delete_all(&self, records: BoxStream<'_, Result<(LockKey, i64)>>) -> Result<u64> {
+    async fn delete_all(&self, records: BoxStream<'_, Result<(LockKey, Version)>>) -> Result<u64> {
         let mut batches = records.ready_chunks(PAGE);
         let mut deleted = 0;
         while let Some(batch) = batches.next().await {

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod bursts;
+mod distant;
 mod exits;
 mod messages;
 mod own_release;

@@ -1,4 +1,4 @@
-//! A distant command whose writes all lose against those of near clients.
+//! A distant command whose writes all lose against those of near clients, in a store without inboxes.
 
 use crate::common::{SOON, TestStore, stderr, wait_for_exit};
 use dlock_fixtures::Relay;
@@ -43,7 +43,7 @@ fn assert_names_the_cause(messages: &str) {
 }
 
 fn assert_wait_names_the_cause(mode: fn(Lock) -> Lock, options: &[&str]) {
-    let store = TestStore::postgres();
+    let store = TestStore::nats();
     let _load = near_load(&store, mode);
     let (_relay, url) = distant(&store);
     let output = store.output(&[&["run", "--url", &url, "--wait", "20s"], options, &[KEY, "--", "true"]].concat());
@@ -66,7 +66,7 @@ fn distant_writer_that_cannot_join_the_queue_names_the_cause() {
 #[test]
 #[ignore = "full: the permit must expire"]
 fn distant_command_that_loses_its_permit_names_the_cause() {
-    let store = TestStore::postgres();
+    let store = TestStore::nats();
     let (_relay, url) = distant(&store);
     let script = "echo started >> $J; sleep 600";
     let command = store.start(&["run", "--url", &url, "--ttl", "15s", "--permits", "50", KEY, "-c", script], "started");

@@ -44,8 +44,12 @@
 //!   The waiter sees the change when it reads the record.
 //! - **Expiry.** Each write also removes expired entries and moves the next waiters to `holders`. A waiter sends its
 //!   request again when the holder's lease expires.
+//!
+//! On a busy key, a distant client can lose every compare-and-swap. If the store has [`Inboxes`], the client then posts
+//! its change, and the next writer applies it.
 
 pub use crate::record::{
-    Change, ClockReading, Connect, Entry, GrantPause, Holder, MAX_QUEUE, Polling, Purge, Purger, Record, RecordBackend,
-    RecordStore, Snapshot, StoreTime, SwapOutcome, Waiter, WaiterNotifier, retry_throttled,
+    Change, ClockReading, Connect, Entry, GrantPause, Holder, Inboxes, MAX_POSTS, MAX_QUEUE, Polling, Purge, Purger,
+    Record, RecordBackend, RecordStore, Snapshot, StoreTime, SwapOutcome, Waiter, WaiterNotifier, WithInbox,
+    retry_throttled,
 };

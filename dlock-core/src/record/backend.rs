@@ -139,8 +139,8 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
     }
 
     async fn break_lock(&self, key: &LockKey, holder: &HolderId) -> Result<bool> {
-        let is_removed =
-            self.0.edit(key, Edit::Remove(holder.clone()), OP_TIMEOUT).await?.answer != AcquireOutcome::NotFound;
+        let removed = self.0.edit(key, Edit::Remove(holder.clone()), OP_TIMEOUT).await?;
+        let is_removed = removed.answer != AcquireOutcome::NotFound || removed.is_repeated;
         if is_removed {
             self.0.notifier.revoke(holder, self.0.clock.now());
         }

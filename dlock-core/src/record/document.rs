@@ -244,6 +244,11 @@ impl Record {
         self.entries().take(self.holders.len() + position).last().map(|(entry, _)| entry)
     }
 
+    /// When the lease or the queue entry of this acquisition ends.
+    pub(super) fn end_of(&self, id: &HolderId) -> Option<StoreTime> {
+        self.entries().find(|(entry, _)| entry.id == *id).map(|(_, end)| end)
+    }
+
     /// All holders and waiters, each with its expiry time.
     pub fn entries(&self) -> impl Iterator<Item = (&Entry, StoreTime)> {
         let holders = self.holders.iter().map(|holder| (&holder.entry, holder.expires));

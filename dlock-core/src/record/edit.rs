@@ -43,6 +43,15 @@ impl Edit {
         }
     }
 
+    /// The acquisition whose entry the edit changes.
+    pub(super) fn id(&self) -> &HolderId {
+        match self {
+            Self::Acquire { entry, .. } | Self::Extend(entry) | Self::Transfer { to: entry, .. } => &entry.id,
+            Self::Renew { id, .. } | Self::Prolong { id, .. } => id,
+            Self::Release(id) | Self::Remove(id) | Self::Withdraw(id) => id,
+        }
+    }
+
     pub(super) fn is_removal(&self) -> bool {
         self.ttl().is_none()
     }
@@ -72,12 +81,8 @@ impl Edit {
                 return AcquireOutcome::Queued;
             }
             Self::Acquire { entry, kind, tokens_if_held, max_queue } => {
-                let is_full = record.queue.len() >= affordable_queue(entry, round_trip).min(*max_queue);
-                // A try creates no queue entry, but still refreshes an existing one.
-                let kind = if *kind == AcquireKind::Enqueue && is_full { AcquireKind::Try } else { *kind };
-                let is_held = record.holders.iter().any(|holder| holder.entry.id != entry.id);
-                let tokens = if is_held { *tokens_if_held } else { entry.tokens };
-                return record.acquire(Entry { tokens, ..entry.clone() }, kind, view);
+                let max_queue = affordable_queue(entry, round_trip).min(*max_queue);
+                return record.acquire_within(entry, *kind, *tokens_if_held, max_queue, view);
             }
             Self::Extend(entry) => return record.acquire(entry.clone(), AcquireKind::Refresh, view),
             Self::Release(id) | Self::Remove(id) | Self::Withdraw(id) => {
@@ -104,7 +109,7 @@ impl Edit {
 
 /// The longest queue that this entry joins (rule E7). Each waiter refreshes its entry three times in its time. A record
 /// takes at most one write per round trip, and most of these writes must be left for hand-overs.
-fn affordable_queue(entry: &Entry, round_trip: Duration) -> usize {
+pub(super) fn affordable_queue(entry: &Entry, round_trip: Duration) -> usize {
     let writes = (queue_ttl(entry.ttl()) / 3).as_nanos() / round_trip.as_nanos().max(1);
     usize::try_from(writes / 4).unwrap_or(usize::MAX).max(MIN_QUEUE)
 }

@@ -54,9 +54,9 @@ pub trait Gate<V>: fmt::Debug + Send + Sync {
     fn keep_until(&self, until: Moment);
 
     // Rule G2.
-    /// Like [`RecordStore::swap`](super::RecordStore::swap), but the write does not stop other clients' takes. Returns
-    /// `None` if nothing was sent, for example because the gate has opened.
-    async fn swap(&self, change: &Change<V>, then: Then) -> Option<Result<SwapOutcome<V>>>;
+    /// Like [`RecordStore::swap`](super::RecordStore::swap), but the write does not stop other clients' takes. It
+    /// leaves `kept` in the inbox. Returns `None` if nothing was sent, for example because the gate has opened.
+    async fn swap(&self, change: &Change<V>, kept: Option<&str>, then: Then) -> Option<Result<SwapOutcome<V>>>;
 }
 
 /// What follows a successful [`Gate::swap`].

@@ -8,6 +8,7 @@
 // - transitions.rs: acquire, renew and remove, as functions of a record
 // - store_clock.rs, expiry.rs: the time on the store's clock, and which entries have expired
 // - planner.rs: whether a change needs a write, and when a waiter reads
+// - inbox/: the edits that a client asks the next writer to apply, because it keeps losing
 // - edit.rs, writer/: a caller's change as data, and the state machine that commits the changes of a record in groups
 //
 // These files connect them to a store:
@@ -33,6 +34,7 @@ pub(crate) mod edit;
 mod entrance;
 mod expiry;
 pub mod gate;
+mod inbox;
 mod lease;
 mod pause;
 mod planner;
@@ -53,6 +55,7 @@ pub use backend::RecordBackend;
 pub use connect::Connect;
 pub use document::{Entry, Holder, Record, Waiter};
 pub use expiry::{ExpiryTracker, ExpiryView};
+pub use inbox::{Inboxes, MAX_POSTS, WithInbox};
 pub use pause::GrantPause;
 pub use planner::{UpdatePlan, plan_update, time_to_next_read};
 pub use polling::Polling;

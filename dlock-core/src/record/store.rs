@@ -1,6 +1,6 @@
 //! [`RecordStore`]: what a store must do to keep lock records.
 
-use super::{ClockReading, GrantPause, MAX_QUEUE, Record, WaiterNotifier};
+use super::{ClockReading, GrantPause, Inboxes, MAX_QUEUE, Record, WaiterNotifier};
 use crate::backend::NoteStore;
 use crate::{Capabilities, Clock, Diagnosis, HolderId, LockKey, Moment, Result, Ttl, Wake};
 use async_trait::async_trait;
@@ -72,10 +72,11 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
         false
     }
 
-    /// Returns the notifier that wakes the waiters of this process. All clients of the same store in one process should
-    /// share one notifier.
+    /// Returns the notifier that wakes the waiters of this client. Each call must return a clone of the same notifier.
     ///
-    /// If the store delivers grant notifications from other processes, forward them to [`WaiterNotifier::notify`].
+    /// If the store delivers grant notifications from other clients, forward them to [`WaiterNotifier::notify`], and
+    /// give each client its own notifier. A shared one would hide broken notifications from tests in one process. Only
+    /// the clients of a store on one machine should share a notifier.
     fn notifier(&self) -> WaiterNotifier {
         WaiterNotifier::default()
     }
@@ -117,6 +118,12 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
         Ok(None)
     }
 
+    /// Implement this if the store can append to a record atomically. Otherwise, a distant client of a busy key can
+    /// starve. dlock sends no posts to a store whose [read times may lag](Self::read_times_may_lag).
+    fn inboxes(&self) -> Option<&dyn Inboxes<Self::Version>> {
+        None
+    }
+
     /// No API.
     #[doc(hidden)]
     fn gates(&self) -> Option<&dyn super::gate::Gates<Self::Version>> {
@@ -151,7 +158,8 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Writes several records, and returns the outcomes in the same order. dlock uses this method for renewals that are
-    /// due at the same time. Several calls may be in flight concurrently, and must not deadlock.
+    /// due at the same time. Several calls may be in flight concurrently, and must not deadlock, even if they name the
+    /// same keys in opposite orders. One call may name a key twice. At most one of those changes may then succeed.
     ///
     /// If the store can send several changes in one request, override this method and
     /// [`max_batch_size`](Self::max_batch_size).

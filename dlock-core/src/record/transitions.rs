@@ -93,6 +93,31 @@ impl Record {
         AcquireOutcome::Queued
     }
 
+    /// Like [`acquire`](Self::acquire), but joins only a queue that is shorter than `max_queue`. Behind a holder, the
+    /// entry asks for `tokens_if_held` tokens.
+    pub(super) fn acquire_within(
+        &mut self,
+        entry: &Entry,
+        kind: AcquireKind,
+        tokens_if_held: u32,
+        max_queue: usize,
+        view: &ExpiryView,
+    ) -> AcquireOutcome {
+        // A try creates no queue entry, but still refreshes an existing one.
+        let kind = if kind == AcquireKind::Enqueue && self.queue.len() >= max_queue { AcquireKind::Try } else { kind };
+        let is_held = self.holders.iter().any(|holder| holder.entry.id != entry.id);
+        let tokens = if is_held { tokens_if_held } else { entry.tokens };
+        self.acquire(Entry { tokens, ..entry.clone() }, kind, view)
+    }
+
+    /// Extends a queue entry, if the record has it.
+    pub(super) fn refresh(&mut self, id: &HolderId, view: &ExpiryView) {
+        self.expire_and_grant(view);
+        if let Some(waiter) = self.queue.iter_mut().find(|waiter| waiter.entry.id == *id) {
+            waiter.alive_until = view.now.latest + queue_ttl(waiter.entry.ttl());
+        }
+    }
+
     /// Renews a lease for one TTL from now. `None` if the record has no such holder.
     pub fn renew(&mut self, id: &HolderId, view: &ExpiryView) -> Option<Holder> {
         self.expire_and_grant(view);

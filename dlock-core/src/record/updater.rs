@@ -27,6 +27,8 @@ pub(super) struct RecordUpdater<S: RecordStore> {
     cache: Mutex<LruCache<LockKey, Arc<CachedRecord<S::Version>>>>,
     /// The duration of the fastest recent request, in nanoseconds.
     round_trip: AtomicU64,
+    /// When the store last refused a post.
+    pub(super) post_refused: Mutex<Option<Moment>>,
 }
 
 /// The maximum number of cached records, not counting the records of held locks.
@@ -43,6 +45,7 @@ impl<S: RecordStore> RecordUpdater<S> {
             expiry: Mutex::new(ExpiryTracker::new(store.clock_margin())),
             cache: Mutex::new(LruCache::unbounded()),
             round_trip: AtomicU64::new(u64::MAX),
+            post_refused: Mutex::new(None),
             clock,
             store,
         }

@@ -1,7 +1,7 @@
 //! The gates of [`Records`], as a SQL server has them.
 
 use super::chance::one_in;
-use super::records::{Records, Table};
+use super::records::{Records, Table, Version};
 use crate::record::gate::{Entered, Gate, Gates, LONGEST_HOLD, Take, Then, Visit};
 use crate::record::{Change, Record, Snapshot, SwapOutcome};
 use crate::{Effect, Error, HolderId, LockKey, Moment, Result, locked};
@@ -49,7 +49,7 @@ impl GateLocks {
 }
 
 /// Whether the request has passed the gate, and the row afterwards.
-type Answer = (bool, Option<(u64, Record)>);
+type Answer = (bool, Option<(Version, Record)>);
 
 /// Runs the request in the server, whether or not its client still waits.
 async fn serve(records: Records, take: Take, visit: Visit) -> Answer {
@@ -72,8 +72,8 @@ async fn serve(records: Records, take: Take, visit: Visit) -> Answer {
 }
 
 #[async_trait]
-impl Gates<u64> for Records {
-    async fn enter(&self, take: &Take, visit: &Visit) -> Result<Option<Entered<u64>>> {
+impl Gates<Version> for Records {
+    async fn enter(&self, take: &Take, visit: &Visit) -> Result<Option<Entered<Version>>> {
         // The client has no connection to spare.
         if one_in(8) {
             return Ok(None);
@@ -105,7 +105,7 @@ impl Gates<u64> for Records {
         let gate = has_passed.then(|| {
             let passed = Passed { records: self.clone(), key: visit.key.clone(), id: take.entry.id.clone() };
             passed.keep_until(clock.now() + LONGEST_HOLD);
-            Box::new(passed) as Box<dyn Gate<u64>>
+            Box::new(passed) as Box<dyn Gate<Version>>
         });
         Ok(Some(Entered::new(gate, Snapshot::new(row, self.reading(sent)))))
     }
@@ -125,20 +125,25 @@ impl Drop for Passed {
 }
 
 #[async_trait]
-impl Gate<u64> for Passed {
+impl Gate<Version> for Passed {
     fn keep_until(&self, until: Moment) {
         let now = self.records.link.clock().now();
         let mut table = locked(&self.records.table);
         table.gates.until(&self.key, &self.id).filter(|end| now < **end).into_iter().for_each(|end| *end = until);
     }
 
-    async fn swap(&self, change: &Change<u64>, then: Then) -> Option<Result<SwapOutcome<u64>>> {
+    async fn swap(
+        &self,
+        change: &Change<Version>,
+        kept: Option<&str>,
+        then: Then,
+    ) -> Option<Result<SwapOutcome<Version>>> {
         let now = self.records.link.clock().now();
         locked(&self.records.table).gates.until(&self.key, &self.id).filter(|end| now < **end)?;
         assert!(then != Then::OpenUnflushed || change.next.is_idle(), "a crash could undo a grant");
-        let (own, id) = (change.clone(), self.id.clone());
+        let (own, id, kept) = (change.clone(), self.id.clone(), kept.map(str::to_owned));
         let swap = move |table: &mut Table| {
-            let version = table.swap_at_gate(&own)?;
+            let version = table.swap_at_gate(&own, kept.as_deref())?;
             table
                 .gates
                 .until(&own.key, &id)

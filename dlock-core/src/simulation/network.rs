@@ -175,7 +175,7 @@ impl Link {
     }
 
     /// The request arrives whether or not its sender still waits.
-    fn deliver<T: Send + 'static>(&self, after: Duration, request: impl FnOnce() -> T + Send + 'static) {
+    pub(super) fn deliver<T: Send + 'static>(&self, after: Duration, request: impl FnOnce() -> T + Send + 'static) {
         let clock = self.network.clock.clone();
         let arrival = clock.now() + after;
         self.network.runtime.spawn(async move {

@@ -1,4 +1,4 @@
-//! [`Records`]: a remote record store in memory, with batches and, in some runs, gates.
+//! [`Records`]: a remote record store in memory, with batches and, in some runs, gates and inboxes.
 
 use super::gates::GateLocks;
 use super::network::Link;
@@ -8,7 +8,8 @@ use crate::backend::NoteStore;
 use crate::memory::Memory;
 use crate::record::gate::{Gates, Take};
 use crate::record::{
-    Change, ClockReading, Entry, Purge, Purger, Record, RecordStore, Snapshot, StoreTime, SwapOutcome, WaiterNotifier,
+    Change, ClockReading, Entry, Inboxes, Purge, Purger, Record, RecordStore, Snapshot, StoreTime, SwapOutcome,
+    WaiterNotifier, WithInbox,
 };
 use crate::{Capabilities, Clock, Effect, Error, HolderId, LockKey, Mode, Moment, Result, Ttl, locked};
 use async_trait::async_trait;
@@ -22,17 +23,19 @@ pub(super) const CLOCK_MARGIN_MILLIS: u64 = 200;
 /// The time limit of the requests that get none from their caller.
 const SCAN_LIMIT: Duration = Duration::from_secs(5);
 
-type Rows = BoxStream<'static, Result<(LockKey, Snapshot<u64>)>>;
+pub(super) type Version = WithInbox<u64>;
+type Rows = BoxStream<'static, Result<(LockKey, Snapshot<Version>)>>;
 
 #[derive(Debug, Default)]
 pub(super) struct Table {
-    rows: BTreeMap<LockKey, (u64, Record)>,
+    rows: BTreeMap<LockKey, (Version, Record)>,
     written: BTreeMap<LockKey, StoreTime>,
     /// The time of each row's last write without a gate.
     changed: BTreeMap<LockKey, StoreTime>,
     pub(super) gates: GateLocks,
     has_gates: bool,
     combines_reads: bool,
+    has_inboxes: bool,
     /// The time of the present statement.
     now: StoreTime,
     /// The records that a purge has deleted, and whether each was still needed.
@@ -49,10 +52,11 @@ impl Table {
     /// clock.
     pub(super) fn new(ahead: Option<&str>, has_gates: bool) -> Self {
         let mut table = Self { has_gates, combines_reads: has_gates || super::chance::one_in(2), ..Self::default() };
+        table.has_inboxes = !super::chance::one_in(4);
         table.now = table.time_at(Moment::MIN);
         if let Some(key) = ahead {
             let last_token = (table.now + Ttl::MAX_DURATION).0;
-            table.put(&LockKey::new(key).unwrap(), Record { last_token, ..Record::default() });
+            table.put(&LockKey::new(key).unwrap(), Record { last_token, ..Record::default() }, None);
         }
         table
     }
@@ -99,8 +103,8 @@ impl Table {
     }
 
     /// If the client has seen a wrong time, it can't tell how long a record has been unused, so the record stays.
-    fn delete(&mut self, key: &LockKey, version: u64, is_misled: bool) -> bool {
-        let Some((_, record)) = self.rows.get(key).filter(|(present, _)| *present == version) else { return false };
+    fn delete(&mut self, key: &LockKey, version: &Version, is_misled: bool) -> bool {
+        let Some((_, record)) = self.rows.get(key).filter(|(present, _)| present == version) else { return false };
         let last_end = record.entries().map(|(_, end)| end).max().unwrap_or_default();
         let unused_for = self.now.since(last_end.max(self.written[key])) + Duration::from_millis(CLOCK_MARGIN_MILLIS);
         let is_needed = match is_misled {
@@ -111,29 +115,32 @@ impl Table {
         !is_misled && self.rows.remove(key).is_some()
     }
 
-    pub(super) fn row(&self, key: &LockKey) -> Option<(u64, Record)> {
+    pub(super) fn row(&self, key: &LockKey) -> Option<(Version, Record)> {
         self.rows.get(key).cloned()
     }
 
     pub(super) fn take(&mut self, key: &LockKey, take: &Take, now: Moment) {
         self.now = self.time_at(now);
-        let (changed, record) = self.row(key).map(|(_, record)| (self.changed[key], record)).unwrap_or_default();
-        if let Some(next) = take.apply(&record, changed, self.now) {
-            self.put_at_gate(key, next);
+        let (version, record) = self.row(key).unwrap_or_default();
+        let changed = self.changed.get(key).copied().unwrap_or_default();
+        if version.inbox.is_empty()
+            && let Some(next) = take.apply(&record, changed, self.now)
+        {
+            self.put_at_gate(key, next, None);
         }
     }
 
-    pub(super) fn swap_at_gate(&mut self, change: &Change<u64>) -> Option<u64> {
-        self.is_expected(change).then(|| self.put_at_gate(&change.key, change.next.clone()))
+    pub(super) fn swap_at_gate(&mut self, change: &Change<Version>, kept: Option<&str>) -> Option<Version> {
+        self.is_expected(change).then(|| self.put_at_gate(&change.key, change.next.clone(), kept))
     }
 
-    fn is_expected(&self, change: &Change<u64>) -> bool {
-        self.rows.get(&change.key).map(|(version, _)| *version) == change.expected
+    fn is_expected(&self, change: &Change<Version>) -> bool {
+        self.rows.get(&change.key).map(|(version, _)| version) == change.expected.as_ref()
     }
 
-    fn put(&mut self, key: &LockKey, record: Record) -> u64 {
+    fn put(&mut self, key: &LockKey, record: Record, kept: Option<&str>) -> Version {
         self.changed.insert(key.clone(), self.now);
-        self.put_at_gate(key, record)
+        self.put_at_gate(key, record, kept)
     }
 
     /// A write may grant the lock only to entries that were ahead of all waiters that it leaves in the queue.
@@ -165,18 +172,26 @@ impl Table {
         }
     }
 
-    fn put_at_gate(&mut self, key: &LockKey, record: Record) -> u64 {
+    fn put_at_gate(&mut self, key: &LockKey, record: Record, kept: Option<&str>) -> Version {
         self.check_order(key, &record);
         self.changed.entry(key.clone()).or_insert(self.now);
         self.last_version += 1;
         self.written.insert(key.clone(), self.now);
-        self.rows.insert(key.clone(), (self.last_version, record));
-        self.last_version
+        let version = Version::written(self.last_version, kept);
+        self.rows.insert(key.clone(), (version.clone(), record));
+        version
+    }
+
+    fn post(&mut self, key: &LockKey, text: String) -> Option<(Version, Record)> {
+        self.rows.get_mut(key)?.0.inbox.push(text);
+        self.changed.insert(key.clone(), self.now);
+        self.sightings.push(Sighting { rule: Rule::PostsKeepTheRules, violation: None });
+        self.row(key)
     }
 
     /// Returns the new version, unless the row has another version than expected.
-    fn swap(&mut self, change: &Change<u64>) -> Option<u64> {
-        self.is_expected(change).then(|| self.put(&change.key, change.next.clone()))
+    fn swap(&mut self, change: &Change<Version>, kept: Option<&str>) -> Option<Version> {
+        self.is_expected(change).then(|| self.put(&change.key, change.next.clone(), kept))
     }
 }
 
@@ -188,6 +203,8 @@ pub(super) struct Records {
     pub(super) table: Arc<Mutex<Table>>,
     /// How far the clock of this connection's server is ahead.
     pub(super) clock_error: Duration,
+    /// Whether the client drops the inbox, as release 12 does.
+    pub(super) ignores_inboxes: bool,
 }
 
 impl Records {
@@ -226,8 +243,8 @@ impl Records {
     pub(super) async fn write(
         &self,
         answer_by: Moment,
-        swap: impl FnOnce(&mut Table) -> Option<u64> + Send + 'static,
-    ) -> Result<SwapOutcome<u64>> {
+        swap: impl FnOnce(&mut Table) -> Option<Version> + Send + 'static,
+    ) -> Result<SwapOutcome<Version>> {
         let (version, reading) = self.run(Effect::Unknown, answer_by, swap).await?;
         Ok(if version.is_some() { SwapOutcome::Written { version, reading } } else { SwapOutcome::Conflict(None) })
     }
@@ -249,7 +266,7 @@ impl Records {
         stream::once(scan).try_flatten().boxed()
     }
 
-    async fn rows(&self, keys: Vec<LockKey>, answer_by: Moment) -> Result<Vec<Snapshot<u64>>> {
+    async fn rows(&self, keys: Vec<LockKey>, answer_by: Moment) -> Result<Vec<Snapshot<Version>>> {
         let read = move |table: &mut Table| keys.iter().map(|key| table.rows.get(key).cloned()).collect::<Vec<_>>();
         let (rows, reading) = self.run(Effect::NotApplied, answer_by, read).await?;
         Ok(rows.into_iter().map(|row| Snapshot::new(row, reading)).collect())
@@ -258,7 +275,7 @@ impl Records {
 
 #[async_trait]
 impl RecordStore for Records {
-    type Version = u64;
+    type Version = Version;
 
     fn name(&self) -> &'static str {
         "records"
@@ -280,17 +297,21 @@ impl RecordStore for Records {
         locked(&self.table).notifier.clone()
     }
 
-    async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<u64>> {
+    async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<Version>> {
         Ok(self.rows(vec![key.clone()], answer_by).await?.remove(0))
     }
 
-    async fn swap(&self, change: &Change<u64>) -> Result<SwapOutcome<u64>> {
+    async fn swap(&self, change: &Change<Version>) -> Result<SwapOutcome<Version>> {
         let own = change.clone();
-        self.write(change.answer_by, move |table| table.swap(&own)).await
+        self.write(change.answer_by, move |table| table.swap(&own, None)).await
     }
 
-    fn gates(&self) -> Option<&dyn Gates<u64>> {
+    fn gates(&self) -> Option<&dyn Gates<Version>> {
         locked(&self.table).has_gates.then_some(self)
+    }
+
+    fn inboxes(&self) -> Option<&dyn Inboxes<Version>> {
+        (locked(&self.table).has_inboxes && !self.ignores_inboxes).then_some(self)
     }
 
     fn notes(&self) -> Option<&dyn NoteStore> {
@@ -311,10 +332,10 @@ impl RecordStore for Records {
     }
 
     /// The first reply only counts the written rows, so a second request must find out which they are.
-    async fn swap_many(&self, changes: &[Change<u64>]) -> Result<Vec<SwapOutcome<u64>>> {
+    async fn swap_many(&self, changes: &[Change<Version>]) -> Result<Vec<SwapOutcome<Version>>> {
         let answer_by = changes.iter().map(|change| change.answer_by).max().unwrap();
         let own = changes.to_vec();
-        let swap = move |table: &mut Table| own.iter().map(|change| table.swap(change)).collect::<Vec<_>>();
+        let swap = move |table: &mut Table| own.iter().map(|change| table.swap(change, None)).collect::<Vec<_>>();
         let (versions, reading) = self.run(Effect::Unknown, answer_by, swap).await?;
         let written = |version| SwapOutcome::Written { version, reading };
         if versions.iter().all(Option::is_some) {
@@ -324,18 +345,18 @@ impl RecordStore for Records {
         let rows = rows.map_err(|error| error.with_effect(Effect::Unknown))?;
         let has_found_all =
             versions.iter().zip(&rows).all(|(version, row)| version.is_none() || row.version == *version);
-        let outcome = |(version, row): (Option<u64>, Snapshot<u64>)| match version {
+        let outcome = |(version, row): (Option<Version>, Snapshot<Version>)| match version {
             Some(_) if row.version == version => written(version),
             _ => SwapOutcome::Conflict(has_found_all.then_some(row)),
         };
         Ok(versions.into_iter().zip(rows).map(outcome).collect())
     }
 
-    async fn read_many(&self, keys: &[LockKey], answer_by: Moment) -> Result<Vec<Result<Snapshot<u64>>>> {
+    async fn read_many(&self, keys: &[LockKey], answer_by: Moment) -> Result<Vec<Result<Snapshot<Version>>>> {
         Ok(self.rows(keys.to_vec(), answer_by).await?.into_iter().map(Ok).collect())
     }
 
-    async fn wait_for_change(&self, _: &LockKey, _: &HolderId, _: Option<&u64>, at_most: Duration) -> Result<()> {
+    async fn wait_for_change(&self, _: &LockKey, _: &HolderId, _: Option<&Version>, at_most: Duration) -> Result<()> {
         self.link.clock().sleep(at_most).await;
         Ok(())
     }
@@ -346,16 +367,46 @@ impl RecordStore for Records {
 }
 
 #[async_trait]
+impl Inboxes<Version> for Records {
+    fn inbox<'a>(&self, version: &'a Version) -> &'a [String] {
+        &version.inbox
+    }
+
+    /// A proxy may repeat the request, even after its reply.
+    async fn post(&self, key: &LockKey, text: &str, answer_by: Moment) -> Result<Option<Snapshot<Version>>> {
+        let (this, key, text) = (self.clone(), key.clone(), text.to_owned());
+        let post = move |table: &mut Table| {
+            let row = table.post(&key, text.clone());
+            if super::chance::one_in(3) {
+                this.link.clone().deliver(super::chance::up_to(500), move || {
+                    let mut table = locked(&this.table);
+                    table.now = table.time_at(this.link.network().clock.now());
+                    table.post(&key, text);
+                });
+            }
+            row
+        };
+        let (row, reading) = self.run(Effect::Unknown, answer_by, post).await?;
+        Ok(row.map(|row| Snapshot::new(Some(row), reading)))
+    }
+
+    async fn swap_and_keep(&self, change: &Change<Version>, text: &str) -> Result<SwapOutcome<Version>> {
+        let (own, text) = (change.clone(), text.to_owned());
+        self.write(change.answer_by, move |table| table.swap(&own, Some(&text))).await
+    }
+}
+
+#[async_trait]
 impl Purge for Records {
     fn scan_unused(&self, prefix: &str, unused_for: Duration) -> Rows {
         self.select(prefix, unused_for)
     }
 
-    async fn delete(&self, key: &LockKey, version: &u64) -> Result<bool> {
+    async fn delete(&self, key: &LockKey, version: &Version) -> Result<bool> {
         let key = key.clone();
-        let version = *version;
+        let version = version.clone();
         let is_misled = !self.clock_error.is_zero();
-        let delete = move |table: &mut Table| table.delete(&key, version, is_misled);
+        let delete = move |table: &mut Table| table.delete(&key, &version, is_misled);
         Ok(self.run(Effect::Unknown, self.link.clock().now() + SCAN_LIMIT, delete).await?.0)
     }
 }

@@ -24,6 +24,7 @@ rules! {
     OneHolder: "a call wants a lock that has a valid holder",
     SmallestLimitCounts: "permits with different limits are held together",
     NobodyOvertakesAWaiter: "a reader or a permit is queued, although the holders have room for it",
+    PostsKeepTheRules: "a client posts its edits to an inbox",
     IdStaysInItsSession: "a call adds an entry in a second session",
     TokensGrow: "a key gets a further token",
     StoreKeepsValidLease: "a lease is extended",

@@ -170,7 +170,7 @@ impl World {
 
     pub(super) fn records(&self, link: Link) -> Records {
         let notes = Notes { link: link.clone(), texts: self.notes[0].clone() };
-        Records { link, notes, table: self.table.clone(), clock_error: Duration::ZERO }
+        Records { link, notes, table: self.table.clone(), clock_error: Duration::ZERO, ignores_inboxes: one_in(8) }
     }
 
     /// The backend of the only or old store, and that of the other one.

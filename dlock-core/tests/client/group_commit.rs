@@ -129,7 +129,7 @@ impl Gates<u64> for OpenGate {
 impl Gate<u64> for OpenGate {
     fn keep_until(&self, _: Moment) {}
 
-    async fn swap(&self, change: &Change<u64>, _: Then) -> Option<Result<SwapOutcome<u64>>> {
+    async fn swap(&self, change: &Change<u64>, _: Option<&str>, _: Then) -> Option<Result<SwapOutcome<u64>>> {
         let outcome = self.memory.store().swap(change).await;
         self.writes.fetch_add(usize::from(matches!(outcome, Ok(SwapOutcome::Written { .. }))), Ordering::SeqCst);
         Some(outcome)

@@ -174,7 +174,7 @@ impl RecordStore for Leaky<MemoryStore> {
 impl Gate<u64> for Leaky<()> {
     fn keep_until(&self, _: Moment) {}
 
-    async fn swap(&self, _: &Change<u64>, _: Then) -> Option<Result<SwapOutcome<u64>>> {
+    async fn swap(&self, _: &Change<u64>, _: Option<&str>, _: Then) -> Option<Result<SwapOutcome<u64>>> {
         None
     }
 }

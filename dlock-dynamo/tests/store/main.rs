@@ -2,6 +2,7 @@
 
 mod faults;
 mod fence;
+mod posts;
 mod refusals;
 mod regions;
 #[path = "../support/mod.rs"]

@@ -7,7 +7,9 @@ use crate::error::{Problem, classify, driver_error, is_locked, is_refused, no_ro
 use crate::lock_table::LockTable;
 use crate::statements::Arg;
 use crate::statements::columns::Columns;
+use crate::statements::inbox::Version;
 use crate::statements::reply::{Reply, reading, snapshot};
+use crate::statements::swap::expected_number;
 use dlock_core::backend::record::{Change, Snapshot, SwapOutcome};
 use dlock_core::{Clock, Effect, Error, ErrorKind, LockKey, Moment, Result};
 use futures_util::future::{join_all, try_join_all};
@@ -64,7 +66,7 @@ pub(crate) async fn read<DB: Dialect>(
     table: &LockTable<DB>,
     keys: &[LockKey],
     answer_by: Moment,
-) -> Result<Vec<Result<Snapshot<i64>>>> {
+) -> Result<Vec<Result<Snapshot<Version>>>> {
     let reads: Vec<_> = parts(table, keys, name).into_iter().map(|keys| read_part(table, keys, answer_by)).collect();
     Ok(try_join_all(reads).await?.into_iter().flatten().collect())
 }
@@ -73,7 +75,7 @@ async fn read_part<DB: Dialect>(
     table: &LockTable<DB>,
     keys: &[LockKey],
     answer_by: Moment,
-) -> Result<Vec<Result<Snapshot<i64>>>> {
+) -> Result<Vec<Result<Snapshot<Version>>>> {
     let sent = Clock::system().now();
     let names = Value::from_iter(keys.iter().map(name)).to_string();
     let reply = match table.run(&table.sql.read_many, &[Arg::Text(&names)], answer_by).await {
@@ -89,7 +91,10 @@ async fn read_part<DB: Dialect>(
     Ok(keys.iter().map(find).collect())
 }
 
-pub(crate) async fn swap<DB: Dialect>(table: &LockTable<DB>, changes: &[Change<i64>]) -> Result<Vec<SwapOutcome<i64>>> {
+pub(crate) async fn swap<DB: Dialect>(
+    table: &LockTable<DB>,
+    changes: &[Change<Version>],
+) -> Result<Vec<SwapOutcome<Version>>> {
     let parts = parts(table, changes, |change| row(change, i64::MIN));
     let swaps: Vec<_> = parts.iter().map(|part| swap_part(table, part)).collect();
     let mut outcomes = Vec::new();
@@ -103,7 +108,10 @@ pub(crate) async fn swap<DB: Dialect>(table: &LockTable<DB>, changes: &[Change<i
     Ok(outcomes)
 }
 
-async fn swap_part<DB: Dialect>(table: &LockTable<DB>, changes: &[Change<i64>]) -> Result<Vec<SwapOutcome<i64>>> {
+async fn swap_part<DB: Dialect>(
+    table: &LockTable<DB>,
+    changes: &[Change<Version>],
+) -> Result<Vec<SwapOutcome<Version>>> {
     let sql = &table.sql;
     let sent = Clock::system().now();
     let answer_by = changes.iter().map(|change| change.answer_by).max().unwrap_or(sent);
@@ -126,7 +134,7 @@ async fn swap_part<DB: Dialect>(table: &LockTable<DB>, changes: &[Change<i64>]) 
         let reply = if has_written { reply.map_err(in_doubt)? } else { reply? };
         has_written |= reply.affected > 0;
         let written = |index: usize| SwapOutcome::Written {
-            version: Some(versions[index]),
+            version: Some(Version::written(versions[index], None)),
             reading: reading(reply.number, sent),
         };
         if reply.affected >= some.len() as u64 {
@@ -137,10 +145,10 @@ async fn swap_part<DB: Dialect>(table: &LockTable<DB>, changes: &[Change<i64>]) 
         dlock_core::__private::report_round_trip();
         let present = read(table, &keys, answer_by).await.map_err(in_doubt)?;
         let present: Vec<_> = some.into_iter().zip(present.into_iter().map(Result::ok)).collect();
-        let versions_of = |(index, row): &(usize, Option<Snapshot<i64>>)| Versions {
-            expected: changes[*index].expected,
+        let versions_of = |(index, row): &(usize, Option<Snapshot<Version>>)| Versions {
+            expected: expected_number(&changes[*index]),
             next: versions[*index],
-            present: row.as_ref().and_then(|row| row.version),
+            present: row.as_ref().and_then(|row| Some(row.version.as_ref()?.version)),
         };
         let rows: Vec<_> = present.iter().map(versions_of).collect();
         for ((index, row), outcome) in present.into_iter().zip(write_outcomes(&rows, reply.affected)) {
@@ -156,11 +164,11 @@ async fn swap_part<DB: Dialect>(table: &LockTable<DB>, changes: &[Change<i64>]) 
 
 /// Deletes the rows that still have their version, and returns their number. Returns `None` if each needs a statement
 /// of its own.
-pub(crate) async fn delete<DB: Dialect>(table: &LockTable<DB>, rows: &[(LockKey, i64)]) -> Result<Option<u64>> {
+pub(crate) async fn delete<DB: Dialect>(table: &LockTable<DB>, rows: &[(LockKey, Version)]) -> Result<Option<u64>> {
     if !table.updates_many.load(Ordering::Relaxed) {
         return Ok(None);
     }
-    let row = |(key, version): &(LockKey, i64)| json!({ "name": key.as_str(), "expected": version });
+    let row = |(key, version): &(LockKey, Version)| json!({ "name": key.as_str(), "expected": version.version });
     let mut deleted = 0;
     for part in parts(table, rows, row) {
         let rows = Value::from_iter(part.iter().map(row)).to_string();
@@ -179,6 +187,6 @@ fn name(key: &LockKey) -> Value {
     json!({ "name": key.as_str() })
 }
 
-fn row(change: &Change<i64>, next: i64) -> Value {
-    Columns::of(&change.next).row(change.key.as_str(), change.expected, next, &change.next.encode())
+fn row(change: &Change<Version>, next: i64) -> Value {
+    Columns::of(&change.next).row(change.key.as_str(), expected_number(change), next, &change.next.encode())
 }

@@ -7,6 +7,7 @@ use crate::dialect::Dialect;
 use crate::error::{Caller, Problem, classify, has_state, is_locked, is_refused, mysql_number, no_row};
 use crate::lock_table::LockTable;
 use crate::statements::Arg;
+use crate::statements::inbox::Version;
 use crate::statements::reply::{Reply, snapshot};
 use crate::statements::swap::Swap;
 use async_trait::async_trait;
@@ -44,7 +45,7 @@ impl<DB: Dialect> SqlGates<DB> {
         self.table.connections.has_sessions.load(Ordering::Relaxed)
     }
 
-    fn failed(&self, error: sqlx::Error) -> Result<Option<Entered<i64>>> {
+    fn failed(&self, error: sqlx::Error) -> Result<Option<Entered<Version>>> {
         match classify(&error) {
             // If the cause lies elsewhere, the record's own statement reports it.
             (Problem::Conflict | Problem::Right | Problem::Unsupported, Effect::NotApplied) => Ok(None),
@@ -58,7 +59,12 @@ impl<DB: Dialect> SqlGates<DB> {
 
     /// Fails if the gate is closed only because its owner waits for a locked row. The caller would otherwise report a
     /// busy lock (rule G5).
-    async fn check_row(&self, entered: Entered<i64>, take: &Take, visit: &Visit) -> Result<Option<Entered<i64>>> {
+    async fn check_row(
+        &self,
+        entered: Entered<Version>,
+        take: &Take,
+        visit: &Visit,
+    ) -> Result<Option<Entered<Version>>> {
         let LockTable { connections, sql, .. } = &*self.table;
         if is_closed_without_a_holder(&entered) {
             let args = TakeArgs::new(take, visit);
@@ -106,15 +112,15 @@ impl<DB: Dialect> SqlGates<DB> {
 }
 
 #[async_trait]
-impl<DB: Dialect> Gates<i64> for SqlGates<DB> {
-    async fn enter(&self, take: &Take, visit: &Visit) -> Result<Option<Entered<i64>>> {
+impl<DB: Dialect> Gates<Version> for SqlGates<DB> {
+    async fn enter(&self, take: &Take, visit: &Visit) -> Result<Option<Entered<Version>>> {
         let sent = Clock::system().now();
         let error = match self.send(take, visit).await {
             Ok(None) => return Ok(None),
             Ok(Some((passed, reply))) => {
                 // A record that dlock can't read is not idle, so the statement has not changed it.
                 let found = snapshot(reply.rows.last().ok_or_else(no_row)?, sent)?;
-                let gate = passed.id.map(|_| Box::new(passed) as Box<dyn Gate<i64>>);
+                let gate = passed.id.map(|_| Box::new(passed) as Box<dyn Gate<Version>>);
                 return self.check_row(Entered::new(gate, found), take, visit).await;
             }
             Err(error) => error,
@@ -123,7 +129,7 @@ impl<DB: Dialect> Gates<i64> for SqlGates<DB> {
         self.failed(error)
     }
 
-    async fn take_where_open(&self, takes: &[(Take, Visit)]) -> Result<Vec<Result<Option<Entered<i64>>>>> {
+    async fn take_where_open(&self, takes: &[(Take, Visit)]) -> Result<Vec<Result<Option<Entered<Version>>>>> {
         let [(take, visit)] = takes else {
             let mut replies = take::many(&self.table, takes).await?;
             // A wait for one row would delay the other keys, so such a request goes on in its record.
@@ -155,7 +161,7 @@ impl<DB: Dialect> Gates<i64> for SqlGates<DB> {
 }
 
 /// A busy lock also has no holder between two holds, but its last token, which is a time, is then recent (rule F1).
-fn is_closed_without_a_holder(entered: &Entered<i64>) -> bool {
+fn is_closed_without_a_holder(entered: &Entered<Version>) -> bool {
     let Snapshot { record, version: Some(_), reading: Some(now), .. } = &entered.snapshot else { return false };
     let since_grant = Duration::from_micros(now.unix_micros.saturating_sub(record.last_token));
     entered.is_closed && since_grant > LONGEST_HOLD * 2 && record.holders.iter().all(|holder| holder.expires < now.at)
@@ -227,18 +233,23 @@ fn check_session<DB: Dialect>(table: &LockTable<DB>, id: Option<i64>, reply: &Re
 }
 
 #[async_trait]
-impl<DB: Dialect> Gate<i64> for Passed<DB> {
+impl<DB: Dialect> Gate<Version> for Passed<DB> {
     fn keep_until(&self, until: Moment) {
         self.until.send_replace(until);
     }
 
-    async fn swap(&self, change: &Change<i64>, then: Then) -> Option<Result<SwapOutcome<i64>>> {
-        change.expected?;
+    async fn swap(
+        &self,
+        change: &Change<Version>,
+        kept: Option<&str>,
+        then: Then,
+    ) -> Option<Result<SwapOutcome<Version>>> {
+        change.expected.as_ref()?;
         let clock = Clock::system();
         let mut shared = clock.timeout_at(clock.now() + BORROWED, self.session.clone().lock_owned()).await?;
         let mut session = shared.take()?;
         let LockTable { connections, sql, .. } = &*self.table;
-        let swap = Swap::new(change);
+        let swap = Swap::new(change, kept);
         let statement = match then {
             Then::Keep => &sql.gate.update,
             Then::OpenUnflushed => &sql.gate.update_and_open_unflushed,

@@ -7,6 +7,7 @@ use crate::error::{Caller, no_row};
 use crate::lock_table::LockTable;
 use crate::statements::Arg;
 use crate::statements::columns::Columns;
+use crate::statements::inbox::Version;
 use crate::statements::reply::{Row, snapshot};
 use dlock_core::__private::gate::{Entered, Take, Visit};
 use dlock_core::{Clock, Effect, Moment, Result};
@@ -64,7 +65,7 @@ impl<'a> TakeArgs<'a> {
 }
 
 /// A record that dlock can't read is not idle, so the statement has not changed it.
-fn entered(row: Option<&Row>, sent: Moment) -> Result<Option<Entered<i64>>> {
+fn entered(row: Option<&Row>, sent: Moment) -> Result<Option<Entered<Version>>> {
     let row = row.ok_or_else(no_row)?;
     Ok(Some(Entered::outside(row.token.is_none(), snapshot(row, sent)?)))
 }
@@ -74,7 +75,7 @@ pub(crate) async fn one<DB: Dialect>(
     table: &LockTable<DB>,
     take: &Take,
     visit: &Visit,
-) -> sqlx::Result<Result<Option<Entered<i64>>>> {
+) -> sqlx::Result<Result<Option<Entered<Version>>>> {
     let sent = Clock::system().now();
     let reply =
         table.connections.run(&table.sql.gate.take, &TakeArgs::new(take, visit).args(), visit.answer_by).await?;
@@ -84,7 +85,7 @@ pub(crate) async fn one<DB: Dialect>(
 pub(crate) async fn many<DB: Dialect>(
     table: &LockTable<DB>,
     takes: &[(Take, Visit)],
-) -> Result<Vec<Result<Option<Entered<i64>>>>> {
+) -> Result<Vec<Result<Option<Entered<Version>>>>> {
     let sent = Clock::system().now();
     let answer_by = takes.iter().map(|(_, visit)| visit.answer_by).max().unwrap_or(sent);
     let rows = Value::from_iter(takes.iter().map(|(take, visit)| TakeArgs::new(take, visit).json())).to_string();

@@ -294,6 +294,7 @@ impl Dialect for MySql {
             "SELECT {MICROS} AS number, `key`, version, record, {READ_ONLY} AS read_only FROM (SELECT 1) one LEFT \
              JOIN {table} l ON `key` >= $1 AND `key` < CONCAT($1, X'FF')"
         );
+        let (with_post, takes_post) = crate::statements::inbox::post_parts();
         Statements {
             // An unqualified name always means the URL's database, so no user gets a table of its own.
             create_only_table: migrate.clone(),
@@ -328,6 +329,11 @@ impl Dialect for MySql {
                  UTC_TIMESTAMP(6))"
             ),
             update: update("UTC_TIMESTAMP(6)"),
+            post: format!(
+                "UPDATE {table} SET {with_post}, changed = UTC_TIMESTAMP(6) WHERE `key` = $1 AND {takes_post} AND NOT \
+                 {READ_ONLY}; SELECT {MICROS} AS number, version, record FROM {table} WHERE `key` = $1 AND \
+                 ROW_COUNT() > 0"
+            ),
             gate: gate_statements(table, &full_name, update),
             promotion: None,
             update_many: format!(

@@ -297,6 +297,7 @@ impl Dialect for Postgres {
             &format!("{CHANGES} {}", unlocked(table, "l.version = c.expected")),
             "excluded.changed",
         );
+        let (with_post, takes_post) = crate::statements::inbox::post_parts();
         Statements {
             migrate: format!("{alone}; {create}"),
             create_only_table: format!(
@@ -336,6 +337,10 @@ impl Dialect for Postgres {
                  inserted UNION ALL SELECT {MICROS}, version, record FROM {table} WHERE key = $6"
             ),
             update: update(table, "clock_timestamp()", "NULL::text"),
+            post: format!(
+                "{FREQUENT}UPDATE {table} SET {with_post}, changed = clock_timestamp() WHERE key = $1 AND \
+                 {takes_post} RETURNING {MICROS}, version, record, {COMMIT}"
+            ),
             gate: gate_statements(names),
             promotion: Some(promotion::statements(table)),
             update_many: format!("{FREQUENT}{update_many} RETURNING {MICROS}, {COMMIT}"),

@@ -2,6 +2,7 @@
 //! arguments.
 
 pub(crate) mod columns;
+pub(crate) mod inbox;
 pub(crate) mod reply;
 pub(crate) mod swap;
 pub(crate) mod table_name;
@@ -47,6 +48,8 @@ pub struct Statements {
     pub insert: String,
     /// Updates a row. If the row had another version when the statement began, returns that row.
     pub update: String,
+    /// Appends to the inbox of a record, and returns the row if it has done so. Arguments: key, post.
+    pub post: String,
     /// Updates many locks, but skips rows that other transactions have locked. Argument: a JSON array with one object
     /// per lock.
     pub update_many: String,

@@ -1,6 +1,7 @@
 //! [`Reply`]: the rows that a statement has returned.
 
 use super::Query;
+use super::inbox::{Version, version_of};
 use crate::error::{mysql_number, read_only};
 use crate::promotion::marker::ServerId;
 use dlock_core::backend::record::{ClockReading, Snapshot, StoreTime};
@@ -88,12 +89,13 @@ pub(crate) fn reading(micros: Option<i64>, sent: Moment) -> Option<ClockReading>
     Some(ClockReading { at, granularity, unix_micros: micros, sent, received: Clock::system().now() })
 }
 
-pub(crate) fn snapshot(row: &Row, sent: Moment) -> Result<Snapshot<i64>> {
-    Snapshot::decode(row.version.zip(row.record.as_ref()), reading(row.number, sent))
+pub(crate) fn snapshot(row: &Row, sent: Moment) -> Result<Snapshot<Version>> {
+    let found = row.version.zip(row.record.as_ref()).map(|(version, record)| (version_of(version, record), record));
+    Snapshot::decode(found, reading(row.number, sent))
 }
 
 /// Returns `None` if the row has no key, or has a key that dlock would not write.
-pub(crate) fn listed(row: Row, sent: Moment) -> Option<Result<(LockKey, Snapshot<i64>)>> {
+pub(crate) fn listed(row: Row, sent: Moment) -> Option<Result<(LockKey, Snapshot<Version>)>> {
     let key = LockKey::new(std::str::from_utf8(row.key.as_deref()?).ok()?).ok()?;
     Some(match snapshot(&row, sent) {
         Ok(found) => Ok((key, found)),

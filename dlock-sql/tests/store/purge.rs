@@ -110,8 +110,9 @@ async fn purge_deletes_in_batches<DB: SqlDatabase>(server: Server) {
 
     insert(&server, "same", "");
     insert(&server, "written", "");
-    let rows =
-        [("same", 1), ("written", 2), ("missing", 1)].map(|(key, version)| Ok((LockKey::new(key).unwrap(), version)));
+    let rows = [("same", 1), ("written", 2), ("missing", 1)].map(|(key, version)| {
+        Ok((LockKey::new(key).unwrap(), dlock_core::backend::record::WithInbox::written(version, None)))
+    });
     assert_eq!(store.delete_all(stream::iter(rows).boxed()).await.unwrap(), 1);
     assert_eq!(keys(&server), ["written"]);
 }

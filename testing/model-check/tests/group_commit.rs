@@ -3,8 +3,14 @@
 use dlock_core::Mode;
 use dlock_model_check::group_commit::{Fault, Setup, explore};
 
-const CALM: Setup =
-    Setup { modes: [Mode::Shared, Mode::Shared, Mode::Exclusive], failures: 0, departures: 0, ticks: 0, fault: None };
+const CALM: Setup = Setup {
+    modes: [Mode::Shared, Mode::Shared, Mode::Exclusive],
+    failures: 0,
+    departures: 0,
+    ticks: 0,
+    posts: None,
+    fault: None,
+};
 
 /// Returns the special cases that the search has reached.
 fn check_sound(setup: Setup) -> Vec<&'static str> {

@@ -78,6 +78,10 @@ impl RecordStore for Store {
         true
     }
 
+    fn inboxes(&self) -> Option<&dyn dlock_core::backend::record::Inboxes<u64>> {
+        None
+    }
+
     fn gates(&self) -> Option<&dyn dlock_core::__private::gate::Gates<u64>> {
         None
     }

@@ -19,6 +19,12 @@ pub trait Environment<V, E> {
     /// Shortens a pause at random.
     fn jitter(&self, pause: Duration) -> Duration;
     fn is_cancelled(&self, caller: u64) -> bool;
+    /// `None` if the store has no inboxes.
+    fn inbox<'a>(&self, snapshot: &'a Snapshot<V>) -> Option<&'a [String]>;
+    /// Whether the store takes this client's posts.
+    fn may_post(&self) -> bool;
+    /// A number that no other list of receipts has had.
+    fn random_number(&self) -> u64;
 }
 
 /// An edit, and how it may be sent.
@@ -32,6 +38,8 @@ pub struct Submission {
     pub may_guess: bool,
     /// Until when a renewal assumes that the request in flight is only waiting for a slow batch (rule K1).
     pub overtakes_after: Moment,
+    /// Whether a request of an earlier edit for the same acquisition may still reach the store.
+    pub follows_doubt: bool,
 }
 
 impl Submission {
@@ -43,7 +51,7 @@ impl Submission {
             is_renewal: edit.is_renewal(),
             is_bulk: false,
         };
-        Self { edit, options, has_gate: false, may_guess: true, overtakes_after: Moment::MIN }
+        Self { edit, options, has_gate: false, may_guess: true, overtakes_after: Moment::MIN, follows_doubt: false }
     }
 }
 
@@ -101,13 +109,17 @@ pub struct StoreCall<V> {
     pub options: SendOptions,
     /// Whether it may share a batch with the requests for other records.
     pub may_share: bool,
-    /// `None` for a read.
+    /// `None` for a read or a post.
     pub swap: Option<Swap<V>>,
+    /// The text to append to the inbox.
+    pub post: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Swap<V> {
     pub change: Change<V>,
+    /// The text that stays in the inbox.
+    pub kept: Option<String>,
     pub view: ExpiryView,
     /// The record that the change replaces.
     pub(crate) basis: Known<V>,
@@ -137,6 +149,10 @@ impl<V> Known<V> {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum StoreReply<V, E> {
     Read(Snapshot<V>),
+    /// See [`Inboxes::post`](crate::record::Inboxes::post).
+    Posted(Option<Snapshot<V>>),
+    /// The user may not post, so no copy of the request has an effect.
+    PostRefused,
     /// `lag` is how far the time behind the new expiry times has lagged (rule C3).
     Written {
         version: Option<V>,
@@ -160,6 +176,8 @@ pub struct Committed<V> {
     pub sent: Moment,
     /// Whether an earlier write of this edit may have succeeded.
     pub is_repeated: bool,
+    /// Whether another client has written the edit.
+    pub is_by_post: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -167,6 +185,8 @@ pub struct Failure<E> {
     pub cause: Cause<E>,
     /// Whether a write of this edit may have succeeded, whatever the cause says (rule E10).
     pub is_in_doubt: bool,
+    /// Whether a post of this edit may still have an effect.
+    pub has_posted: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

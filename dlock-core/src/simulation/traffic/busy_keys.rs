@@ -1,55 +1,74 @@
-//! One record that many clients change. A write then succeeds only if nobody else writes for one round trip (rule E12).
+//! One record without an inbox, which many clients change. A write then succeeds only if nobody else writes for
+//! one round trip (rule E12).
 
 use super::remote::{Route, Site};
 use super::{SECOND, events, millis, simulate};
 use crate::simulation::chance::{below, seeded, up_to};
 use crate::{Error, ErrorKind, Lock, Locks, LostCause};
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
 const KEY: &str = "busy";
 const CAUSE: &str = "other clients kept changing the lock";
 
-type LockOf = fn(&Locks) -> Lock;
+pub(super) type LockOf = fn(&Locks) -> Lock;
+
+/// Connects a client that is this far from the store.
+pub(super) type Connect = Arc<dyn Fn(&Route) -> Locks + Send + Sync>;
 
 /// Replicas that are 3 to 5 ms from the store. Their calls arrive at random, and hold the lock for 50 to 100 ms.
 #[derive(Clone)]
-struct Crowd {
-    replicas: u32,
-    calls_per_second: u32,
-    lock: LockOf,
-    wait: Duration,
-    outage: Range<Duration>,
+pub(super) struct Crowd {
+    pub(super) replicas: u32,
+    pub(super) calls_per_second: u32,
+    pub(super) lock: LockOf,
+    pub(super) wait: Duration,
+    pub(super) outage: Range<Duration>,
+    /// Each replica is up to 2 ms further away than this.
+    pub(super) round_trip: Duration,
+    /// `None` for the site's own store.
+    pub(super) connect: Option<Connect>,
 }
 
 /// A call that has not got the lock. The time counts from the start of the run.
-struct Refused {
+#[derive(Debug)]
+pub(super) struct Refused {
     began: Duration,
-    error: Error,
+    pub(super) error: Error,
 }
 
-fn permit(locks: &Locks) -> Lock {
+pub(super) fn permit(locks: &Locks) -> Lock {
     locks.lock(KEY).permits(50)
 }
 
-fn reader(locks: &Locks) -> Lock {
+pub(super) fn reader(locks: &Locks) -> Lock {
     locks.lock(KEY).shared()
 }
 
-fn writer(locks: &Locks) -> Lock {
+pub(super) fn writer(locks: &Locks) -> Lock {
     locks.lock(KEY)
 }
 
 impl Crowd {
-    fn new(replicas: u32, calls_per_second: u32, lock: LockOf) -> Self {
-        Self { replicas, calls_per_second, lock, wait: millis(500), outage: Range::default() }
+    pub(super) fn new(replicas: u32, calls_per_second: u32, lock: LockOf) -> Self {
+        Self {
+            replicas,
+            calls_per_second,
+            lock,
+            wait: millis(500),
+            outage: Range::default(),
+            round_trip: millis(3),
+            connect: None,
+        }
     }
 
     /// Begins calls for this time, and returns when all have ended.
-    async fn run(self, site: Site, time: Duration) -> Vec<Refused> {
-        let route = || Route { outage: self.outage.clone(), ..Route::of(millis(3) + up_to(2)) };
-        let locks: Vec<_> = (0..self.replicas).map(|_| (self.lock)(&site.client(&route()))).collect();
+    pub(super) async fn run(self, site: Site, time: Duration) -> Vec<Refused> {
+        let route = || Route { outage: self.outage.clone(), ..Route::of(self.round_trip + up_to(2)) };
+        let client = |route| self.connect.as_ref().map_or_else(|| site.client(&route), |connect| connect(&route));
+        let locks: Vec<_> = (0..self.replicas).map(|_| (self.lock)(&client(route()))).collect();
         let end = site.clock.now() + time;
         let mut calls = JoinSet::new();
         while site.clock.now() < end {
@@ -62,7 +81,7 @@ impl Crowd {
     }
 
     /// Returns when the load has begun. It lasts until the end of the run.
-    async fn start(self, site: &Site) {
+    pub(super) async fn start(self, site: &Site) {
         tokio::spawn(self.run(site.clone(), 3_600 * SECOND));
         site.clock.sleep(SECOND).await;
     }

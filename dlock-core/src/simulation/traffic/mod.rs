@@ -8,6 +8,7 @@
 //! | `programs` | single programs, each of which a rule of the limiter could harm |
 //! | `distance` | calls of several round trips on a distant store |
 //! | `busy_keys` | one record that many clients change, and the errors of those that lose |
+//! | `inboxes`, `posts` | a store with inboxes, and the same loads on it |
 //! | `shutdown` | a shutdown on a store that is slow or distant |
 //! | `fixed_window` | the parameter `in_flight` |
 
@@ -15,6 +16,8 @@ mod busy_keys;
 mod callers;
 mod distance;
 mod fixed_window;
+mod inboxes;
+mod posts;
 mod programs;
 mod property;
 mod remote;

@@ -1,12 +1,13 @@
 //! [`World`]: the store, the network, and two clients with their writers.
 
-use super::caller::{Call, Caller, Stage};
-use super::{Fault, Setup};
+use super::caller::{Call, Caller, Stage, TTL};
+use super::store::{Store, Version, ticket};
+use super::{Fault, Plot, Setup};
 use crate::clock::{local_time, store_time};
 use crate::world::key;
 use dlock_core::__private::{Environment, Step, StoreCall, StoreReply, Submission, Writer};
 use dlock_core::__private::{ExpiryView, StoreNow};
-use dlock_core::backend::record::{Record, Snapshot};
+use dlock_core::backend::record::Snapshot;
 use dlock_core::{Effect, Mode, Moment};
 use std::time::Duration;
 
@@ -32,6 +33,10 @@ pub enum Event {
     Doubt(usize),
     /// The store says that it has throttled a write, whether or not it carries it out.
     Throttle(usize),
+    /// A copy of an answered post reaches the store.
+    Duplicate,
+    /// A client of release 12 writes the record as it is.
+    OldWrite,
     /// A second passes.
     Tick,
 }
@@ -39,10 +44,16 @@ pub enum Event {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct InFlight {
     client: usize,
-    call: StoreCall<u8>,
+    call: StoreCall<Version>,
     /// Set when the store has carried the request out.
-    reply: Option<StoreReply<u8, Effect>>,
+    reply: Option<StoreReply<Version, Effect>>,
     is_awaited: bool,
+}
+
+impl InFlight {
+    fn is_write(&self) -> bool {
+        self.call.swap.is_some() || self.call.post.is_some()
+    }
 }
 
 /// The violations that only a step shows.
@@ -52,14 +63,18 @@ pub(super) struct Seen {
     pub(super) outdated_answer: bool,
     pub(super) wait_beyond_limit: bool,
     pub(super) false_loss: bool,
+    pub(super) answer_by_post: bool,
 }
 
 /// A state of the model.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct World {
-    version: Option<u8>,
-    record: Record,
-    writers: [Writer<u8, Effect>; 2],
+    store: Store,
+    /// The first post that the store has served.
+    first_post: Option<String>,
+    /// Whether a write has removed the first caller's entry without its consent.
+    is_broken: bool,
+    writers: [Writer<Version, Effect>; 2],
     callers: [Caller; 3],
     network: Vec<InFlight>,
     tick: u8,
@@ -67,20 +82,25 @@ pub struct World {
     failures: u8,
     departures: u8,
     ticks: u8,
+    duplicates: u8,
+    old_writes: u8,
     pub(super) seen: Seen,
 }
 
 struct Client {
     tick: u8,
     cancelled: Vec<u64>,
+    has_inbox: bool,
+    /// No list of receipts in the store has had this number.
+    fresh_number: u64,
 }
 
-impl Environment<u8, Effect> for Client {
+impl Environment<Version, Effect> for Client {
     fn now(&self) -> Moment {
         local_time(self.tick)
     }
 
-    fn view(&mut self, _: &Snapshot<u8>) -> Result<ExpiryView, Effect> {
+    fn view(&mut self, _: &Snapshot<Version>) -> Result<ExpiryView, Effect> {
         let now = store_time(self.tick, 0);
         Ok(ExpiryView { now: StoreNow { earliest: now, latest: now, unix_micros: now.0 }, ..ExpiryView::default() })
     }
@@ -89,9 +109,10 @@ impl Environment<u8, Effect> for Client {
         true
     }
 
-    // Pauses only delay a caller, and the model delays each caller in every possible way anyway.
+    // Pauses only delay a caller, and the model delays each caller in every possible way anyway. But only a distant
+    // client posts at once.
     fn round_trip(&self) -> Duration {
-        Duration::ZERO
+        if self.has_inbox { Duration::from_millis(20) } else { Duration::ZERO }
     }
 
     fn jitter(&self, _: Duration) -> Duration {
@@ -101,15 +122,31 @@ impl Environment<u8, Effect> for Client {
     fn is_cancelled(&self, caller: u64) -> bool {
         self.cancelled.contains(&caller)
     }
+
+    fn inbox<'a>(&self, snapshot: &'a Snapshot<Version>) -> Option<&'a [String]> {
+        self.has_inbox.then_some(&snapshot.version.as_ref()?.inbox)
+    }
+
+    fn may_post(&self) -> bool {
+        self.has_inbox
+    }
+
+    fn random_number(&self) -> u64 {
+        self.fresh_number
+    }
 }
 
 impl World {
-    pub(super) fn new(&Setup { failures, departures, ticks, .. }: &Setup) -> Self {
+    pub(super) fn new(setup: &Setup) -> Self {
+        let Setup { failures, departures, ticks, posts, .. } = *setup;
         Self {
-            version: None,
-            record: Record::default(),
+            store: Store::new(setup),
+            first_post: None,
+            is_broken: false,
+            duplicates: posts.map_or(0, |posts| posts.duplicates),
+            old_writes: posts.map_or(0, |posts| posts.old_writes),
             writers: [(); 2].map(|()| Writer::new(key())),
-            callers: [0, 1, 2].map(|index| Caller { index, stage: Stage::Trying, call: None }),
+            callers: [0, 1, 2].map(|index| Caller::new(index, setup)),
             network: Vec::new(),
             tick: 0,
             failures,
@@ -120,8 +157,16 @@ impl World {
     }
 
     pub(super) fn events(&self, events: &mut Vec<Event>) {
-        for Caller { index, stage, call } in &self.callers {
-            events.extend((*stage != Stage::Over).then_some(Event::Poll(*index)));
+        for Caller { index, stage, call, .. } in &self.callers {
+            let may_go_on = match stage {
+                Stage::Over | Stage::InStep => false,
+                // Until then, the caller that removes a ticket holds the lock of its steps.
+                Stage::BeginningStep => self.callers[0].stage == Stage::Over,
+                // An operator breaks only a holder that `inspect` has shown.
+                Stage::Breaking => call.is_some() || !self.store.record.is_idle(),
+                _ => true,
+            };
+            events.extend(may_go_on.then_some(Event::Poll(*index)));
             if self.departures > 0 && *index < 2 && *stage == Stage::Trying && call.is_some() {
                 events.extend([Event::Cancel(*index), Event::Drop(*index)]);
             }
@@ -136,6 +181,8 @@ impl World {
                 }
             }
         }
+        events.extend((self.duplicates > 0 && self.first_post.is_some()).then_some(Event::Duplicate));
+        events.extend((self.old_writes > 0).then_some(Event::OldWrite));
         if self.ticks > 0 && self.network.iter().any(|request| request.client == 0) {
             events.push(Event::Tick);
         }
@@ -158,24 +205,36 @@ impl World {
                     world.writers[0].leave(call.number);
                 }
             }
-            Event::Serve(at) => world.serve(at),
-            Event::Deliver(at) => world.reply(at, None),
+            Event::Serve(at) => world.serve(setup, at),
+            Event::Duplicate => {
+                world.duplicates -= 1;
+                world.first_post.iter().for_each(|text| world.store.append(text));
+            }
+            Event::OldWrite => {
+                world.old_writes -= 1;
+                world.store.rewrite(None);
+            }
+            Event::Deliver(at) => world.reply(setup, at, None),
             Event::Lose(at) => {
-                let is_write = world.network[at].call.swap.is_some();
-                world.reply(at, Some(StoreReply::Failed(if is_write { Effect::Unknown } else { Effect::NotApplied })));
+                let is_write = world.network[at].is_write();
+                world.reply(
+                    setup,
+                    at,
+                    Some(StoreReply::Failed(if is_write { Effect::Unknown } else { Effect::NotApplied })),
+                );
             }
             Event::Doubt(at) if setup.fault == Some(Fault::TakesDoubtForConflict) => {
-                world.reply(at, Some(StoreReply::Conflict(None)));
+                world.reply(setup, at, Some(StoreReply::Conflict(None)));
             }
-            Event::Doubt(at) => world.reply(at, Some(StoreReply::ConflictOrWritten)),
-            Event::Throttle(at) => world.reply(at, Some(StoreReply::Throttled(Effect::Unknown))),
+            Event::Doubt(at) => world.reply(setup, at, Some(StoreReply::ConflictOrWritten)),
+            Event::Throttle(at) => world.reply(setup, at, Some(StoreReply::Throttled(Effect::Unknown))),
             Event::Tick => {
                 world.ticks -= 1;
                 world.tick += 1;
             }
         }
         // Only a write that is still on its way can have an effect without a caller.
-        world.network.retain(|request| request.is_awaited || request.reply.is_none() && request.call.swap.is_some());
+        world.network.retain(|request| request.is_awaited || request.reply.is_none() && request.is_write());
         world.network.sort_by_key(|request| (request.client, request.call.number));
         world
     }
@@ -184,28 +243,39 @@ impl World {
         self.callers.iter().filter(move |caller| caller.client() == client).filter_map(|caller| caller.call)
     }
 
-    fn client(&self, client: usize) -> Client {
+    fn client(&self, setup: &Setup, client: usize) -> Client {
         let cancelled = self.calls(client).filter(|call| call.is_cancelled).map(|call| call.number).collect();
-        Client { tick: self.tick, cancelled }
+        let fresh_number = self.store.version.as_ref().map_or(0, |version| version.version.into());
+        Client { tick: self.tick, cancelled, has_inbox: setup.posts.is_some(), fresh_number }
     }
 
     fn poll(&mut self, setup: &Setup, index: usize) {
         let now = local_time(self.tick);
         let client = self.callers[index].client();
-        let mut environment = self.client(client);
+        let mut environment = self.client(setup, client);
         let writer = &mut self.writers[client];
         let caller = &mut self.callers[index];
         let call = caller.call.unwrap_or_else(|| {
-            let answer_by = now + TIME_LIMITS[index];
-            let number = writer.submit(Submission::new(caller.next_edit(setup.modes[index]), answer_by), now);
-            Call { number, answer_by, version: self.version, is_cancelled: false }
+            // A renewal must outlast a tick, or no reply to its post could be late.
+            let answer_by = now + TIME_LIMITS[if caller.stage == Stage::Renewing { 1 } else { index }];
+            if setup.posts.is_some() && client == 0 && (caller.stage != Stage::Renewing || self.failures == 0) {
+                writer.assume_lost_race(now);
+            }
+            let number = writer.submit(Submission::new(caller.next_edit(setup), answer_by), now);
+            Call { number, answer_by, version: Store::age(self.store.version.as_ref()), is_cancelled: false }
         });
         caller.call = Some(call);
         match writer.next(call.number, &mut environment) {
-            Step::Reply(reply) => {
+            Step::Reply(mut reply) => {
                 writer.leave(call.number);
-                self.seen.outdated_answer |= reply.as_ref().is_ok_and(|reply| reply.snapshot.version < call.version);
-                self.seen.false_loss |= caller.finish(reply);
+                if let Ok(reply) = &mut reply {
+                    self.seen.outdated_answer |= Store::age(reply.snapshot.version.as_ref()) < call.version;
+                    self.seen.answer_by_post |= reply.is_by_post;
+                    if setup.fault == Some(Fault::CountsFromReply) && reply.is_by_post {
+                        reply.sent = now;
+                    }
+                }
+                self.seen.false_loss |= caller.finish(reply, setup) && !self.is_broken;
             }
             Step::Send(request) => {
                 let is_wanted = |member: &u64| {
@@ -225,24 +295,22 @@ impl World {
         }
     }
 
-    fn serve(&mut self, at: usize) {
-        let present = Snapshot::new(self.version.map(|version| (version, self.record.clone())), None);
+    fn serve(&mut self, setup: &Setup, at: usize) {
         let request = &mut self.network[at];
-        request.reply = Some(match &request.call.swap {
-            None => StoreReply::Read(present),
-            Some(swap) if swap.change.expected == self.version => {
-                self.version = Some(self.version.map_or(0, |version| version + 1));
-                self.record = swap.change.next.clone();
-                StoreReply::Written { version: self.version, lag: Duration::ZERO }
-            }
-            Some(_) => StoreReply::Conflict(Some(present)),
-        });
+        let was_idle = self.store.record.is_idle();
+        let reply = self.store.serve(&request.call, setup.fault);
+        if self.duplicates > 0 && self.first_post.is_none() && request.client == 0 {
+            self.first_post.clone_from(&request.call.post);
+        }
+        let is_break = setup.posts.is_some_and(|posts| posts.plot == Plot::Break);
+        self.is_broken |= is_break && !was_idle && self.store.record.is_idle();
+        request.reply = Some(reply);
     }
 
     /// Gives the writer the store's reply, or a failure in its place.
-    fn reply(&mut self, at: usize, failure: Option<StoreReply<u8, Effect>>) {
+    fn reply(&mut self, setup: &Setup, at: usize, failure: Option<StoreReply<Version, Effect>>) {
         self.failures -= u8::from(failure.is_some());
-        let environment = self.client(self.network[at].client);
+        let environment = self.client(setup, self.network[at].client);
         let request = &mut self.network[at];
         request.is_awaited = false;
         if let Some(reply) = failure.or_else(|| request.reply.clone()) {
@@ -252,16 +320,37 @@ impl World {
 
     /// Whether the record has all callers that hold the lock, and their modes allow that.
     pub(super) fn is_exclusive(&self, setup: &Setup) -> bool {
-        let holders: Vec<_> = self.callers.iter().filter(|caller| caller.stage == Stage::Holding).collect();
+        let holders: Vec<_> = self.callers.iter().filter(|caller| caller.is_holding() && !self.is_broken).collect();
         let fits = |caller: &&Caller| {
             let is_alone = holders.len() == 1 || setup.modes[caller.index] != Mode::Exclusive;
-            is_alone && self.record.holder(&caller.id()).is_some()
+            is_alone && self.store.record.holder(&caller.id()).is_some()
         };
         holders.iter().all(fits)
     }
 
+    /// Whether the record has an entry of a caller that has ended, or has a broken holder again. A try that has no answer
+    /// yet may take the lock again after a break.
     pub(super) fn has_orphans(&self) -> bool {
-        self.callers.iter().any(|caller| caller.stage == Stage::Over && self.record.holder(&caller.id()).is_some())
+        let has_ended = |caller: &Caller| caller.stage == Stage::Over;
+        let is_revived = |caller: &Caller| {
+            caller.is_holding() && caller.token != self.store.record.holder(&caller.id()).map(|holder| holder.token)
+        };
+        let is_orphan = |caller: &Caller| has_ended(caller) || self.is_broken && is_revived(caller);
+        self.callers.iter().any(|caller| self.store.record.holder(&caller.id()).is_some() && is_orphan(caller))
+    }
+
+    pub(super) fn covers_its_leases(&self) -> bool {
+        let is_covered = |caller: &Caller| {
+            let Some((from, holder)) = caller.lease_from.zip(self.store.record.holder(&caller.id())) else {
+                return true;
+            };
+            !caller.is_holding() || store_time(0, 0) + from.since(local_time(0)) + TTL <= holder.expires
+        };
+        self.callers.iter().all(is_covered)
+    }
+
+    pub(super) fn keeps_its_steps(&self) -> bool {
+        self.callers[2].stage != Stage::InStep || self.store.record.holder(&ticket()).is_some()
     }
 
     pub(super) fn has_shared_write(&self) -> bool {
