@@ -215,6 +215,7 @@ pub fn cases() -> Vec<Case> {
         crate::cases::clock_readings::CASES,
         crate::cases::other_writes::CASES,
         crate::cases::record_model::CASES,
+        crate::cases::inboxes::CASES,
         crate::cases::similar::CASES,
         crate::cases::atomicity::CASES,
         crate::cases::exclusion::CASES,

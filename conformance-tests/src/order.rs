@@ -33,6 +33,7 @@ const BASIC: &[&str] = &[
 /// The others. A case that is named stands apart from its group.
 /// The groups that add faults, crowds or dlock's own patterns to the calls come late.
 const FURTHER: &[&str] = &[
+    "inboxes",
     "hand_over",
     "inspect::remaining_time_follows_renewals",
     "lease::validity_ends_before_the_next_grant",

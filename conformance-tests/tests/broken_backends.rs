@@ -285,7 +285,9 @@ fn main() -> ExitCode {
     } else {
         ignored += without_queue.len();
     }
-    let is_tested = |name: &str| CAUGHT.iter().any(|(tested, _)| *tested == name) || is_answered_by_core(name);
+    // The program `suite_tools` has the broken inboxes.
+    let is_tested_elsewhere = |name: &str| is_answered_by_core(name) || name.starts_with("inboxes::");
+    let is_tested = |name: &str| CAUGHT.iter().any(|(tested, _)| *tested == name) || is_tested_elsewhere(name);
     wrong.extend(cases.keys().filter(|name| !is_tested(name)).map(|name| format!("{name}: no flaw for this case")));
     let is_used = |flaw: &Flaw| in_whole_runs.contains(flaw) || CAUGHT.iter().any(|(_, flaws)| flaws.contains(flaw));
     wrong.extend(Flaw::ALL.iter().filter(|flaw| !is_used(flaw)).map(|flaw| format!("{flaw:?}: no case for this flaw")));

@@ -18,6 +18,7 @@ pub(crate) mod first_causes;
 pub(crate) mod hand_over;
 pub(crate) mod harness;
 pub(crate) mod holder_expiry;
+pub(crate) mod inboxes;
 pub(crate) mod inject;
 pub(crate) mod inspect;
 pub(crate) mod jobs;
