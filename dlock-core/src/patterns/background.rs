@@ -118,7 +118,7 @@ pub(crate) struct Control {
     locks: Locks,
     report: watch::Sender<State>,
     pub(crate) stop: CancellationToken,
-    abort: CancellationToken,
+    pub(super) abort: CancellationToken,
 }
 
 impl Task {

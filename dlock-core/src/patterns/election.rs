@@ -102,6 +102,14 @@ impl Election {
         self
     }
 
+    /// Returns an election with these settings and another key, for a caller that the store has already served. Its
+    /// candidates retry after every error.
+    pub(super) fn part(&self, key: String) -> Self {
+        let mut part = Self { has_campaigned: Arc::new(true.into()), ..self.clone() };
+        part.lock.0.key = key;
+        part
+    }
+
     /// Waits until this candidate is the leader, also through outages of the store. `address` is what observers see.
     ///
     /// # Cancel safety

@@ -1,4 +1,4 @@
-//! What teams build on a lock: elections, all or any of several locks, scopes and tickets.
+//! What teams build on a lock: elections, shards, all or any of several locks, scopes and tickets.
 //!
 //! No pattern has code for a particular store. Most of their work goes through the public API, but they also use the
 //! client's internals, such as its watchdog, its calls that outlive their caller, and its requests for parked locks.
@@ -14,4 +14,5 @@ pub(crate) mod election;
 pub(crate) mod into_lock;
 pub(crate) mod scope;
 mod scope_wait;
+pub(crate) mod shards;
 pub(crate) mod ticket;

@@ -10,6 +10,7 @@ pub(crate) mod info;
 pub(crate) mod job_run;
 pub(crate) mod key;
 pub(crate) mod label;
+pub(crate) mod labels_only;
 pub(crate) mod ledger;
 pub(crate) mod location;
 pub(crate) mod lost_cause;

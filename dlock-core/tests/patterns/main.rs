@@ -25,6 +25,7 @@ mod prefixes;
 mod schedules;
 mod secrets;
 mod service;
+mod shards;
 mod shutdown;
 mod spawned;
 #[cfg(feature = "calendar")]
