@@ -14,6 +14,7 @@ use crate::requests::{Requests, revision};
 use crate::session::EtcdSession;
 use crate::watches::Watches;
 use async_trait::async_trait;
+use dlock_core::__private::is_labels_only;
 use dlock_core::backend::session::{
     EntryMove, EntryNames, Queue, QueueEntry, SessionBackend, SessionStore, TryEnqueue,
 };
@@ -257,6 +258,9 @@ impl SessionStore for EtcdStore {
 
     async fn inspect(&self, _: Option<&EtcdSession>, key: &LockKey) -> Result<LockInfo> {
         let found = self.read(key).await?;
+        if is_labels_only() {
+            return Ok(found.queue.info(key));
+        }
         Ok(self.describe(key, &found, Clock::system().now() + self.requests.op_timeout / 4).await)
     }
 
