@@ -4,8 +4,8 @@ use crate::call::{Call, within};
 use crate::error::Raises;
 use crate::held::Held;
 use crate::process::ProcessBound;
+use crate::runs::Task;
 use crate::slot::{Guard, Slot};
-use futures_util::FutureExt;
 use pyo3::prelude::*;
 use std::time::Duration;
 
@@ -14,14 +14,14 @@ pub(crate) struct Candidate(pub(crate) ProcessBound<dlocks::Candidate>);
 
 /// Resigns in the background when it is dropped, even if the candidate has other handles.
 pub(crate) struct Campaign {
-    pub(crate) candidate: dlocks::Candidate,
+    pub(crate) task: Task,
     /// How long a release waits for the leader's work.
     pub(crate) within: Duration,
 }
 
 impl Drop for Campaign {
     fn drop(&mut self) {
-        let _started = self.candidate.resign().now_or_never();
+        self.task.abort();
     }
 }
 
@@ -29,7 +29,7 @@ impl Drop for Campaign {
 impl Candidate {
     /// Makes the candidate resign when the slot is released or abandoned.
     fn fill(&self, slot: &Slot, within: Duration) -> Raises<()> {
-        Ok(slot.fill(Guard::Candidate(Campaign { candidate: self.0.get()?.clone(), within }))?)
+        Ok(slot.fill(Guard::Candidate(Campaign { task: Task::Leader(self.0.get()?.clone()), within }))?)
     }
 
     fn held(&self) -> Raises<Option<Held>> {

@@ -6,8 +6,9 @@ use crate::error::{Raises, in_argument, unexpected, without_panic};
 use crate::process::ProcessBound;
 use crate::runs::{Runs, Task, end_of_term};
 use crate::settings::{JobSettings, LockSettings, Target};
+use crate::shards::{ShardSettings, SpawnedShards};
 use crate::slot::{Guard, Slot};
-use dlocks::__private::spawn_reporting;
+use dlocks::__private::{check_shards, spawn_reporting};
 use dlocks::{Error, ErrorKind, HolderId, JobOutcome, Locks, Result, Ticket, Ttl};
 use futures_util::future::{join_all, join3};
 use futures_util::{FutureExt, TryStreamExt};
@@ -76,12 +77,33 @@ impl Config {
         Ok(check(&self.0, |locks| job.check(locks))?)
     }
 
+    fn check_shards(&self, shards: &ShardSettings, name: &str) -> Raises<()> {
+        Ok(check(&self.0, |locks| check_shards(&shards.shards(locks), name))?)
+    }
+
     /// Starts the client's thread. The client connects at its first call.
     fn start(&self, default_label: String) -> Raises<Client> {
         let mut config = self.0.clone();
         config.label.get_or_insert(default_label);
         let locks = without_panic(|| dlocks::blocking::connect_with(&config))?;
         Ok(Client(ProcessBound::new(locks.as_async().clone())))
+    }
+}
+
+/// What resigns when its client is closed.
+#[derive(FromPyObject)]
+enum AnyCandidate<'py> {
+    Leader(Bound<'py, Candidate>),
+    Shards(Bound<'py, SpawnedShards>),
+}
+
+impl AnyCandidate<'_> {
+    /// `None` in a forked child.
+    fn task(&self) -> Option<Task> {
+        match self {
+            Self::Leader(candidate) => candidate.get().0.get().ok().cloned().map(Task::Leader),
+            Self::Shards(shards) => shards.get().0.get().ok().cloned().map(Task::Shards),
+        }
     }
 }
 
@@ -214,15 +236,26 @@ impl Client {
         Ok((Candidate(ProcessBound::new(handle.expect("`start` has called the closure"))), runs))
     }
 
+    fn spawn_shards(&self, shards: &ShardSettings, name: String) -> Raises<(SpawnedShards, Runs)> {
+        let shards = shards.shards(self.0.get()?);
+        let mut handle = None;
+        let runs = Runs::start(|offering| {
+            let spawned =
+                shards.spawn_fallible(name, move |shard, held| offering.work_on(shard, held).map(end_of_term));
+            Ok(Task::Shards(handle.insert(spawned).clone()))
+        })?;
+        Ok((SpawnedShards(ProcessBound::new(handle.expect("`start` has called the closure"))), runs))
+    }
+
     /// Ends these guards and candidates, and leaves all other locks to their blocks.
-    fn close(&self, slots: Vec<Slot>, candidates: Vec<Bound<'_, Candidate>>, within: Duration) -> Raises<Call> {
-        let candidates: Vec<_> = candidates.iter().filter_map(|one| one.get().0.get().ok().cloned()).collect();
+    fn close(&self, slots: Vec<Slot>, candidates: Vec<AnyCandidate<'_>>, within: Duration) -> Raises<Call> {
+        let candidates: Vec<_> = candidates.iter().filter_map(AnyCandidate::task).collect();
         self.call(|locks| async move {
             if slots.is_empty() && candidates.is_empty() {
                 return locks.close_keeping_held().await;
             }
             let releases = join_all(slots.into_iter().map(Slot::released));
-            let resignations = join_all(candidates.iter().map(|candidate| candidate.resign_within(within)));
+            let resignations = join_all(candidates.into_iter().map(|candidate| candidate.stop(within)));
             // The first close refuses the waiters, which would otherwise get these locks. The second ends the
             // connections.
             let (refused, released, _logged) = join3(locks.close_keeping_held(), releases, resignations).await;

@@ -15,6 +15,7 @@ mod log;
 mod process;
 mod runs;
 mod settings;
+mod shards;
 mod slot;
 
 #[pyo3::pymodule]
@@ -31,6 +32,7 @@ mod _native {
         process::leak,
         runs::Runs,
         settings::{JobSettings, LockSettings, Target},
+        shards::{ShardSettings, SpawnedShards},
         slot::Slot,
     };
 

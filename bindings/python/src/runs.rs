@@ -1,5 +1,5 @@
-//! [`Runs`]: passes the runs of a spawned job, or the terms of a leader, to the Python thread or task that does the
-//! work.
+//! [`Runs`]: passes the runs of a spawned job, or the terms of a leader or of shards, to the Python thread or task
+//! that does the work.
 
 use crate::call::{Call, within};
 use crate::error::{Raises, without_panic};
@@ -7,10 +7,11 @@ use crate::process::ProcessBound;
 use crate::slot::{Guard, Slot};
 use dlocks::__private::{End, without_loan};
 use dlocks::backend::locked;
-use dlocks::{Held, Result, SpawnedJob};
+use dlocks::{Held, Result, SpawnedJob, SpawnedShards};
 use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, select};
+use futures_util::future::{BoxFuture, Either, select};
 use pyo3::prelude::*;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -45,13 +46,26 @@ pub(crate) fn end_of_term(end: End) -> std::result::Result<(), String> {
 
 #[derive(Default)]
 struct Offer {
-    run: Option<Run>,
+    /// The runs that Python has not taken yet, by their shards. A job or a leader has only the shard 0.
+    runs: BTreeMap<usize, Run>,
+    /// The shards for which Python has a thread or a task.
+    busy: BTreeSet<usize>,
+    /// Fires when a shard is no longer busy.
+    freed: Arc<Notify>,
     /// The token of the present run.
     token: u64,
     /// Ends the wait for the present run.
     abandon: Arc<Notify>,
     /// Python takes no further run.
     is_closed: bool,
+}
+
+impl Offer {
+    fn begin_shard(&mut self) -> Option<usize> {
+        let shard = *self.runs.keys().find(|shard| !self.busy.contains(shard))?;
+        self.busy.insert(shard);
+        Some(shard)
+    }
 }
 
 /// The side of the client's task. It is dropped when that task ends.
@@ -63,12 +77,19 @@ pub(crate) struct Offering {
 impl Offering {
     /// Ends when Python has done the work.
     pub(crate) fn work(&self, held: Held) -> BoxFuture<'static, End> {
+        self.work_on(0, held)
+    }
+
+    /// Like [`work`](Self::work), for one of several shards.
+    pub(crate) fn work_on(&self, shard: usize, held: Held) -> BoxFuture<'static, End> {
         let held = without_loan(held);
         let patience = held.ttl();
         let (end, ended) = oneshot::channel();
         let mut offer = locked(&self.offer);
         offer.token = held.token().0;
-        offer.run = (!offer.is_closed).then_some(Run { held, end });
+        if !offer.is_closed {
+            offer.runs.insert(shard, Run { held, end });
+        }
         let abandon = Arc::<Notify>::default();
         offer.abandon = abandon.clone();
         drop(offer);
@@ -80,7 +101,7 @@ impl Offering {
             let ended = match within(Some(patience), &mut ended).await {
                 Some(ended) => ended,
                 // Otherwise, an event loop that no longer runs would keep the other replicas waiting for ever.
-                None if locked(&offer).run.take().is_some() => {
+                None if locked(&offer).runs.remove(&shard).is_some() => {
                     return failed(
                         "Python has not started the work within the TTL; keep its event loop running".to_owned(),
                     );
@@ -96,15 +117,26 @@ impl Offering {
 pub(crate) enum Task {
     Job(SpawnedJob),
     Leader(dlocks::Candidate),
+    Shards(SpawnedShards),
 }
 
 impl Task {
     /// A job's run has no time limit, because a thread can't be stopped, and the run would be repeated beside it.
-    async fn stop(self, leaders_limit: Duration) -> Result<()> {
+    pub(crate) async fn stop(self, leaders_limit: Duration) -> Result<()> {
         match self {
             Self::Job(job) => job.stop().await,
             Self::Leader(candidate) => candidate.resign_within(leaders_limit).await,
+            Self::Shards(shards) => shards.resign_within(leaders_limit).await,
         }
+    }
+
+    /// Like [`stop`](Self::stop), but drops a leader's work, and does not wait.
+    pub(crate) fn abort(&self) {
+        let _started = match self {
+            Self::Job(job) => job.stop().now_or_never(),
+            Self::Leader(candidate) => candidate.resign().now_or_never(),
+            Self::Shards(shards) => shards.resign().now_or_never(),
+        };
     }
 }
 
@@ -139,7 +171,7 @@ impl Runs {
         let offer = self.0.get()?.offer.clone();
         let mut changed = self.0.get()?.changed.clone();
         Ok(Call::new(async move {
-            while locked(&offer).run.is_none() {
+            while locked(&offer).runs.is_empty() {
                 if changed.changed().await.is_err() {
                     return Ok(false);
                 }
@@ -148,9 +180,36 @@ impl Runs {
         }))
     }
 
+    /// Waits for a run of a shard that is not busy, and marks that shard as busy. The result is the shard, or `None`
+    /// once the task has ended.
+    fn next_shard(&self) -> Raises<Call> {
+        let offer = self.0.get()?.offer.clone();
+        let freed = locked(&offer).freed.clone();
+        let mut changed = self.0.get()?.changed.clone();
+        Ok(Call::new(async move {
+            loop {
+                if let Some(shard) = locked(&offer).begin_shard() {
+                    return Ok(Some(shard));
+                }
+                if let Either::Left((Err(_), _)) = select(pin!(changed.changed()), pin!(freed.notified())).await {
+                    return Ok(None);
+                }
+            }
+        }))
+    }
+
+    /// Says that the thread or task for a result of `next_shard` has ended.
+    fn end_shard(&self, shard: usize) {
+        if let Ok(taking) = self.0.get() {
+            let mut offer = locked(&taking.offer);
+            offer.busy.remove(&shard);
+            offer.freed.notify_one();
+        }
+    }
+
     /// Leaves the slot empty if the run's lock has ended in the meantime.
-    fn fill(&self, slot: &Slot) -> Raises<()> {
-        let run = locked(&self.0.get()?.offer).run.take();
+    fn fill(&self, slot: &Slot, shard: Option<usize>) -> Raises<()> {
+        let run = locked(&self.0.get()?.offer).runs.remove(&shard.unwrap_or(0));
         Ok(run.filter(|run| run.held.is_valid()).map_or(Ok(()), |run| slot.fill(Guard::Run(run)))?)
     }
 
@@ -180,7 +239,7 @@ impl Runs {
         self.ask_to_stop();
         if let Ok(taking) = self.0.get() {
             let mut offer = locked(&taking.offer);
-            offer.run = None;
+            offer.runs.clear();
             offer.is_closed = true;
         }
     }

@@ -5,7 +5,7 @@ use crate::slot::Guard;
 use dlocks::__private::{utc_offset, zone_name};
 use dlocks::{
     Election, Error, ErrorKind, Job, JobGuard, JobOutcome, JobRun, Lock, LockInfo, LockKey, Locks, Period, Result,
-    RunState, Ttl,
+    RunState, Shards, Ttl,
 };
 use pyo3::prelude::*;
 use std::sync::Arc;
@@ -79,6 +79,12 @@ impl LockSettings {
         let election = set(locks.election(&self.key), self.ttl, Election::ttl);
         let election = set(election, self.max_hold, Election::max_hold);
         set(election, self.margin, Election::margin)
+    }
+
+    pub(crate) fn shards(&self, locks: &Locks, count: usize) -> Shards {
+        let shards = set(locks.shards(&self.key, count), self.ttl, Shards::ttl);
+        let shards = set(shards, self.max_hold, Shards::max_hold);
+        set(shards, self.margin, Shards::margin)
     }
 }
 

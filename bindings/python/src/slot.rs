@@ -53,7 +53,7 @@ impl Guard {
             Self::One(guard) => guard.release().await,
             Self::All(guard) => guard.release().await,
             Self::Leader(guard) => guard.resign().await,
-            Self::Candidate(campaign) => campaign.candidate.resign_within(campaign.within).await,
+            Self::Candidate(campaign) => campaign.task.clone().stop(campaign.within).await,
             Self::Run(run) => run.end(End::Succeeded),
             Self::AwaitingTicket(held) => held.check().and(Err(Error::lost(LostCause::Released))),
             Self::Job(guard) => {

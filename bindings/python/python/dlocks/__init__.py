@@ -20,9 +20,9 @@ Signals:
     it is interrupted. `ExitStack` and `acquire` can't promise that.
 
 Shutdown:
-    When the interpreter exits, spawned jobs and leaders on threads see `held.is_stopping` and finish their current
-    work. But by then, Python rejects new work in a `ThreadPoolExecutor` or `ProcessPoolExecutor`, and since 3.12 new
-    threads too. If your work needs those, call the job's `stop` or the candidate's `resign` before the program ends.
+    When the interpreter exits, spawned jobs, leaders and shards on threads see `held.is_stopping` and finish their
+    current work. But by then, Python rejects new work in a `ThreadPoolExecutor` or `ProcessPoolExecutor`, and since
+    3.12 new threads too. If your work needs those, call `stop` or `resign` before the program ends.
 
     Then the clients are closed. If daemon threads still run, held locks are left to expire, because those threads may
     rely on them. Locks also expire after `os._exit`, after SIGTERM without a handler, and when uWSGI stops a worker
@@ -58,6 +58,7 @@ from ._info import HolderInfo, JobHistory, JobPause, JobRun, Leader, LockInfo, W
 from ._job import AlreadyDone, Job, JobOutcome, Ran, RunningElsewhere, SpawnedJob, current_job
 from ._lock import AllLocks, AnyLock, Lock
 from ._locks import Locks, connect
+from ._shards import Shards, SpawnedShards
 
 __version__: str = _native.VERSION
 __all__ = [
@@ -94,7 +95,9 @@ __all__ = [
     "Paused",
     "Ran",
     "RunningElsewhere",
+    "Shards",
     "SpawnedJob",
+    "SpawnedShards",
     "TimedOut",
     "Unauthorized",
     "Unavailable",

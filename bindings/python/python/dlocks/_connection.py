@@ -36,7 +36,7 @@ class Connection:
         self._arguments = (url, prefix, ttl, op_timeout, label, in_flight)
         self.config = _native.Config(*self._arguments)
         self.is_closed = False
-        self.candidates: weakref.WeakSet[_native.Candidate] = weakref.WeakSet()
+        self.candidates: weakref.WeakSet[_native.Candidate | _native.SpawnedShards] = weakref.WeakSet()
         # By process id, because a server that forks in C, such as uWSGI, may skip Python's fork hooks.
         self.clients: dict[int, _native.Client] = {}
 

@@ -8,7 +8,8 @@ from functools import partial
 from typing import Self
 
 from . import _guard
-from ._arguments import Duration, count, duration, flag, optional, positive_duration, text, wrong_type
+from ._arguments import Duration, duration, flag, optional, positive_duration, text, wrong_type
+from ._arguments import count as checked_count
 from ._connection import Connection
 from ._election import Election
 from ._errors import Error
@@ -17,7 +18,8 @@ from ._info import LockInfo, lock_info
 from ._job import Job, Waiting
 from ._lock import AllLocks, AnyLock, Lock, Settings
 from ._log import logger
-from ._native import JobSettings, LockSettings
+from ._native import JobSettings, LockSettings, ShardSettings
+from ._shards import Shards
 from ._waiting import wait, wait_async
 
 
@@ -46,7 +48,7 @@ def connect(
         optional(duration, "ttl", ttl),
         optional(duration, "op_timeout", op_timeout),
         optional(text, "label", label),
-        optional(partial(count, most=10_000), "in_flight", in_flight),
+        optional(partial(checked_count, most=10_000), "in_flight", in_flight),
     )
     for warning in connection.config.warnings():
         logger.warning("%s", warning)
@@ -100,7 +102,7 @@ class Locks:
             optional(duration, "ttl", ttl),
             optional(duration, "wait_at_most", wait_at_most),
             flag("shared", shared),
-            optional(count, "permits", permits),
+            optional(checked_count, "permits", permits),
             optional(positive_duration, "max_hold", max_hold),
             optional(duration, "at_least", at_least),
             optional(duration, "margin", margin),
@@ -188,7 +190,7 @@ class Locks:
             optional(_period, "once_per", once_per),
             optional(text, "time_zone", time_zone),
             optional(text, "once_for", once_for),
-            optional(count, "attempts", attempts),
+            optional(checked_count, "attempts", attempts),
             optional(flag, "wait", wait) or False,
             flag("force", force),
             flag("max_hold_from_history", max_hold_from_history),
@@ -205,6 +207,38 @@ class Locks:
     ) -> Election:
         """Returns the election whose leader holds the lock `key`. The settings are those of `lock`."""
         return Election(self._connection, self.lock(key, ttl=ttl, margin=margin, max_hold=max_hold)._parts[0])
+
+    def shards(
+        self,
+        key: str,
+        count: int,
+        *,
+        ttl: Duration | None = None,
+        margin: Duration | None = None,
+        max_hold: Duration | None = None,
+        move_within: Duration | None = None,
+    ) -> Shards:
+        """Returns `count` shards, numbered from 0, which the living replicas share evenly. Each has one owner.
+
+        Replicas may disagree about `count`. But if you map your own keys to shards, as with `hash % count`, stop all
+        replicas before you change that mapping.
+
+        Args:
+            key: The name of the shards. Their locks have keys below it.
+            count: The number of shards, from 1 to 4,096.
+            ttl: How long the shards of a crashed replica have no owner.
+            margin: As for `lock`.
+            max_hold: A shard's work counts as failed after this time, unless it returns or calls `extend_max_hold`.
+            move_within: How long the work may take to finish its batch when its shard moves to another replica. After
+                that, it loses the lock. The default is 30 seconds.
+        """
+        settings = ShardSettings(
+            LockSettings(*self.lock(key, ttl=ttl, margin=margin, max_hold=max_hold)._parts[0]),
+            checked_count("count", count, most=ShardSettings.MAX_COUNT),
+            optional(duration, "move_within", move_within),
+        )
+        self._connection.config.check_shards(settings, "")
+        return Shards(self._connection, key, settings)
 
     def _each(self, keys: Iterable[str | Lock], **times: Duration | None) -> builtins.list[Settings]:
         if isinstance(keys, (str, bytes)) or not isinstance(keys, Iterable):
@@ -269,7 +303,7 @@ class Locks:
         """Releases all guards, and makes waiting and later calls raise `Closed`.
 
         A `with` block or a job that is still running keeps its lock until it ends. Spawned jobs start no further
-        run, and candidates resign.
+        run, and candidates and shards resign.
         """
         self._connection.is_closed = True
         self._connection.close()

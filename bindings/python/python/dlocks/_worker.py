@@ -1,4 +1,4 @@
-"""The thread or asyncio task that does the work of a spawned job or of a leader.
+"""The thread or asyncio task that does the work of a spawned job, of a leader or of shards.
 
 The Rust library decides when the work runs, and holds its lock. Each run has a new thread or task, so that it inherits
 no thread-local connection and no context variable from an earlier run.
@@ -29,7 +29,7 @@ from ._native import Runs, Slot
 from ._returned import ReturnedCoroutines
 from ._waiting import asyncio_dispatcher, is_exiting, wait, wait_async
 
-Work: TypeAlias = Callable[[Held], Any]
+Work: TypeAlias = Callable[..., Any]
 
 # How long a leader may take to finish its batch, unless the caller says otherwise.
 RESIGN_WITHIN = timedelta(seconds=10)
@@ -53,21 +53,25 @@ os.register_at_fork(after_in_child=_workers.clear)
 
 
 @dataclass
-class _Run(Context[Held | None]):
+class Run(Context[Held | None]):
     key: _deadlock.Key
     runs: Runs
+    shard: int | None = None
+
+    def call(self, work: Work, held: Held) -> Any:  # noqa: ANN401
+        return work(held) if self.shard is None else work(self.shard, held)
 
     def _keys(self) -> list[_deadlock.Key]:
         return [self.key]
 
     def _fill(self, block: Block, *, is_blocking: bool) -> None:
-        self.runs.fill(block.slot)
+        self.runs.fill(block.slot, self.shard)
 
     def _target(self, slot: Slot, result: Json) -> Held | None:
         return Held(slot.held()) if slot.is_filled() else None
 
 
-def check(work: Work) -> None:
+def check(work: Work, *, takes_shard: bool = False) -> None:
     """Refuses at once what would otherwise fail only when the work is due."""
     if not callable(work):
         raise TypeError(f"work must be a function, not {type(work).__name__}")
@@ -76,9 +80,10 @@ def check(work: Work) -> None:
     try:
         # Some built-in functions have no signature.
         with suppress(ValueError):
-            _body.signature(work, follow_wrapped=False).bind(None)
+            _body.signature(work, follow_wrapped=False).bind(*[None] * (2 if takes_shard else 1))
     except TypeError:
-        raise TypeError("work must take one argument, the held lock") from None
+        arguments = "two arguments, the shard and" if takes_shard else "one argument,"
+        raise TypeError(f"work must take {arguments} the held lock") from None
     if _body.is_async(work) and _deadlock.running_loop() is None:
         raise RuntimeError("work is an async function, but no event loop is running; call spawn from a coroutine")
 
@@ -110,15 +115,16 @@ class Worker:
         around: Callable[[Held], AbstractContextManager[object]] = nullcontext,
         hung: HungThreads | None = None,
     ) -> None:
-        self._run = _Run(key, runs)
+        self._run = Run(key, runs)
         self._runs = runs
         self._work = work
         self._around = around
         self._process = os.getpid()
         self._hung = hung
         self._callers: set[int] = set()
+        # The shards whose threads are running. A job or a leader has only `None`.
+        self._working: set[int | None] = set()
         self._returned = ReturnedCoroutines(runs.ask_to_stop, self._as_caller)
-        self._is_working = False
         self._thread: threading.Thread | None = None
         self._task: asyncio.Task[None] | None = None
         try:
@@ -146,53 +152,56 @@ class Worker:
         try:
             # gevent copies its threads into a forked child, where the runs are closed.
             with suppress(Closed):
-                while wait(self._runs.next(), in_background=True):
-                    self._is_working = True
-                    self._work_on_new_thread()
-                    self._is_working = False
+                self._take_runs()
         finally:
             _threads.finished.add(threading.current_thread())
             self._end()
 
+    def _take_runs(self) -> None:
+        while wait(self._runs.next(), in_background=True):
+            self._working.add(None)
+            self._work_on_new_thread()
+            self._working.clear()
+
     def _work_on_new_thread(self) -> None:
         started: Future[Held] = Future()
         name = threading.current_thread().name
-        thread = threading.Thread(target=self._work_once, args=[started], name=name, daemon=True)
+        thread = threading.Thread(target=self._work_once, args=[self._run, started], name=name, daemon=True)
         try:
             thread.start()
         except RuntimeError:
             # The system has no thread left, or Python refuses one because the main thread has ended.
-            self._work_once(started)
+            self._work_once(self._run, started)
             return
         if not self._hung:
             thread.join()
         elif not self._hung.join_or_leave(thread, started):
             self._runs.abandon(started.result().token)
 
-    def _work_once(self, started: Future[Held]) -> None:
+    def _work_once(self, run: Run, started: Future[Held]) -> None:
         caller = _deadlock.caller()
         self._callers.add(caller)
         held = None
         try:
-            with self._run as held:
+            with run as held:
                 if held:
                     started.set_result(held)
                     with self._around(held):
-                        self._call_work(held)
+                        self._call_work(run, held)
         except BaseException:
-            self._log_failure(held)
+            self._log_failure(run, held)
         finally:
             # A later thread can get the same id.
             self._callers.discard(caller)
             _django.close_connections()
 
-    def _call_work(self, held: Held) -> None:
+    def _call_work(self, run: Run, held: Held) -> None:
         """The work's own `sys.exit(0)` is a success, unless a job quits that way after a request to stop.
 
         No signal handler runs on this thread, except under gevent.
         """
         try:
-            value = self._work(held)
+            value = run.call(self._work, held)
             if inspect.iscoroutine(value):
                 value = self._returned.run(held, value)
             _body.finished(value)
@@ -213,12 +222,7 @@ class Worker:
 
     async def _serve_async(self) -> None:
         try:
-            while await wait_async(self._runs.next()):
-                await asyncio.create_task(self._work_once_async(), name=f"dlocks {self._run.key.name}")
-                # The run's task gets this task's cancellation, and may swallow it.
-                if self._is_cancelled():
-                    raise asyncio.CancelledError
-                await _django.close_connections_async()
+            await self._take_runs_async()
         except asyncio.CancelledError:
             # `asyncio.run` waits for this, so the lock is free before the program ends.
             self._runs.close()
@@ -226,15 +230,23 @@ class Worker:
                 await wait_async(self._runs.stop(RESIGN_WITHIN))
             raise
 
-    async def _work_once_async(self) -> None:
+    async def _take_runs_async(self) -> None:
+        while await wait_async(self._runs.next()):
+            await asyncio.create_task(self._work_once_async(self._run), name=f"dlocks {self._run.key.name}")
+            # The run's task gets this task's cancellation, and may swallow it.
+            if self._is_cancelled():
+                raise asyncio.CancelledError
+            await _django.close_connections_async()
+
+    async def _work_once_async(self, run: Run) -> None:
         caller = _deadlock.caller()
         self._callers.add(caller)
         held = None
         own_exit = _exit.OwnExit()
         try:
-            async with self._run as held:
+            async with run as held:
                 if held:
-                    await self._await_work(held, own_exit)
+                    await self._await_work(run, held, own_exit)
             if own_exit.error:
                 raise own_exit.error
         except _ENDS_THE_LOOP:
@@ -242,15 +254,15 @@ class Worker:
         except BaseException:
             # The work may also have awaited another task that was cancelled.
             if not self._is_cancelled():
-                self._log_failure(held)
+                self._log_failure(run, held)
         finally:
             self._callers.discard(caller)
 
-    async def _await_work(self, held: Held, own_exit: _exit.OwnExit) -> None:
+    async def _await_work(self, run: Run, held: Held, own_exit: _exit.OwnExit) -> None:
         try:
             with self._around(held):
                 try:
-                    _body.finished(await self._work(held))
+                    _body.finished(await run.call(self._work, held))
                 except SystemExit:
                     with nullcontext() if is_job_stopping(held) else own_exit:
                         raise
@@ -263,10 +275,10 @@ class Worker:
     def _is_cancelled(self) -> bool:
         return bool(self._task and self._task.cancelling())
 
-    def _log_failure(self, held: Held | None) -> None:
+    def _log_failure(self, run: Run, held: Held | None) -> None:
         """The Rust library logs the outcome, but has no traceback."""
         error = sys.exception()
-        name = self._run.key.name
+        name = run.key.name
         if held and is_job_stopping(held) and isinstance(error, SystemExit):
             # The job has logged a warning of its own.
             return
@@ -313,9 +325,9 @@ def finish_at_exit() -> None:
         worker._runs.ask_to_stop()
     for worker in workers:
         if worker._thread:
-            if worker._is_working:
+            if worker._working:
                 logger.info("the interpreter exits when the work under %r has returned", worker._run.key.name)
             with suppress(Error):
                 worker.stop()
             # Only a leader that has passed its limit is still at work.
-            worker._thread.join(RESIGN_WITHIN.total_seconds() if worker._is_working else None)
+            worker._thread.join(RESIGN_WITHIN.total_seconds() if worker._working else None)
