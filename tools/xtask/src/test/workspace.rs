@@ -160,7 +160,8 @@ impl Selection {
             }
         }
         targets.extend(self.has_firestore.then(|| "--bin=firestore-server".to_owned()));
-        if options.python {
+        // At the full level, the fleets in `dlocks/patterns` load the Python module.
+        if options.python || options.full {
             targets.extend(["--lib", "--bins"].map(str::to_owned));
         }
         targets.sort();
