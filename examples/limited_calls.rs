@@ -1,22 +1,28 @@
-//! At most three calls to a slow service at the same time, across all processes: `cargo run --example limited_calls`
+//! At most three calls to a gateway at a time, and one per customer: `cargo run --example limited_calls`
 
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Duration;
+use dlocks::Locks;
 
-static IN_FLIGHT: AtomicU32 = AtomicU32::new(0);
+type Error = Box<dyn std::error::Error + Send + Sync>;
 
-async fn slow_service() {
-    let calls = IN_FLIGHT.fetch_add(1, Ordering::SeqCst) + 1;
-    assert!(calls <= 3);
-    println!("{calls} calls are in flight");
-    tokio::time::sleep(Duration::from_millis(20)).await;
-    IN_FLIGHT.fetch_sub(1, Ordering::SeqCst);
+pub(crate) async fn call_gateway<T>(
+    locks: &Locks,
+    customer: u64,
+    call: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    let permit = locks.lock("gateway").permits(3);
+    locks.lock(format!("customer/{customer}")).run_fallible(|_| permit.run_fallible(|_| call)).await
+}
+
+async fn charge(customer: u64) -> Result<(), Error> {
+    println!("charging customer {customer}");
+    tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+    Ok(())
 }
 
 #[tokio::main]
-async fn main() -> dlocks::Result<()> {
+async fn main() -> Result<(), Error> {
     let locks = dlocks::connect("memory:").await?;
-    let permit = locks.lock("slow-service").permits(3);
-    futures_util::future::try_join_all((0..10).map(|_| permit.run(|_| slow_service()))).await?;
+    let calls = [7, 7, 7, 7, 1, 2, 3].map(|customer| call_gateway(&locks, customer, charge(customer)));
+    futures_util::future::try_join_all(calls).await?;
     Ok(())
 }

@@ -1,43 +1,61 @@
-//! Many requests miss a cache simultaneously, and only one computes the value: `cargo run --example warm_cache`
+//! Many requests miss a cache simultaneously, and only one loads the value: `cargo run --example warm_cache`
 
 use dlocks::Locks;
-use std::sync::OnceLock;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+use tokio::sync::OnceCell;
 
-/// Stands for a cache that all processes share.
-static CACHE: OnceLock<u64> = OnceLock::new();
+type Error = Box<dyn std::error::Error + Send + Sync>;
 
-async fn price(locks: &Locks) -> dlocks::Result<u64> {
-    if let Some(price) = CACHE.get() {
-        return Ok(*price);
+/// The loads that are running in this process.
+#[derive(Default)]
+pub(crate) struct Loads(Mutex<HashMap<String, Arc<OnceCell<String>>>>);
+
+impl Loads {
+    /// `read` asks your shared cache. `load` computes the value, and writes it there.
+    pub(crate) async fn get<Read: Future<Output = Result<Option<String>, Error>>>(
+        &self,
+        locks: &Locks,
+        key: &str,
+        read: impl Fn() -> Read,
+        load: impl Future<Output = Result<String, Error>>,
+    ) -> Result<String, Error> {
+        if let Some(value) = read().await? {
+            return Ok(value);
+        }
+        let unless_loaded = |_| async {
+            match read().await? {
+                Some(value) => Ok(value), // another replica has loaded it
+                None => load.await,
+            }
+        };
+        let lock = locks.lock(format!("cache/{key}")).wait_at_most(Duration::from_secs(60));
+        self.cell(key).get_or_try_init(|| lock.run_fallible(unless_loaded)).await.cloned()
     }
-    let lock = locks.lock("cache/price").wait_at_most(Duration::from_secs(30));
-    if let Some(price) = lock.try_run(|_| fill()).await? {
-        return Ok(price);
+
+    fn cell(&self, key: &str) -> Arc<OnceCell<String>> {
+        let mut loads = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        loads.retain(|_, cell| !cell.initialized() && Arc::strong_count(cell) > 1);
+        loads.entry(key.to_owned()).or_default().clone()
     }
-    // Another request is computing. Shared locks are granted together, so its waiters don't pass one by one.
-    if let Some(price) = lock.clone().shared().run(async |_| CACHE.get()).await? {
-        return Ok(*price);
-    }
-    // That request has failed or crashed. Trying again could meet other readers indefinitely, so wait in the queue.
-    lock.run(|_| fill()).await
 }
 
-async fn fill() -> u64 {
-    // Another request may have filled the cache since this one looked.
-    if let Some(price) = CACHE.get() {
-        return *price;
-    }
+/// Stands for a cache that all processes share.
+static CACHE: std::sync::OnceLock<String> = std::sync::OnceLock::new();
+
+async fn load_price() -> Result<String, Error> {
     println!("computing the price");
     tokio::time::sleep(Duration::from_millis(50)).await;
-    CACHE.set(42).expect("only one request computes the price");
-    42
+    CACHE.set("42".to_owned()).expect("only one request computes the price");
+    Ok("42".to_owned())
 }
 
 #[tokio::main]
-async fn main() -> dlocks::Result<()> {
+async fn main() -> Result<(), Error> {
     let locks = dlocks::connect("memory:").await?;
-    let prices = futures_util::future::try_join_all((0..100).map(|_| price(&locks))).await?;
-    assert_eq!(prices, [42; 100]);
+    let loads = Loads::default();
+    let price = |_| loads.get(&locks, "price", async || Ok(CACHE.get().cloned()), load_price());
+    assert_eq!(futures_util::future::try_join_all((0..100).map(price)).await?, ["42"; 100]);
     Ok(())
 }

@@ -58,12 +58,13 @@ fn with_ignored_programs(page: &str) -> String {
 }
 
 /// The programs that `tests/sql` includes: the name of the copy, the page, and a text that only this program has.
-const INCLUDED: [(&str, &str, &str); 6] = [
+const INCLUDED: [(&str, &str, &str); 7] = [
     ("fence", "guides/protect-data.md", "fn add_interest("),
     ("migration", "guides/run-a-job.md", "fn migrate("),
     ("beside_session_lock", "guides/replace-your-lock.md", "fn book("),
     ("beside_transaction_lock", "reference/other-locks.md", "fn book("),
     ("without_old_lock", "guides/replace-your-lock.md", "fn book_without_old_lock("),
+    ("partitions", "guides/recipes.md", "const CLAIM"),
     ("named_locks", "reference/other-locks.md", "struct NamedLocks"),
 ];
 

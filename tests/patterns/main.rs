@@ -1,15 +1,18 @@
-//! Tests leaders, several locks at once, tickets and scopes with real processes on real servers.
+//! Tests leaders, shards, several locks at once, tickets and scopes with real processes on real servers.
 #![cfg(unix)]
 #![allow(clippy::unwrap_used)]
 
 mod bursts;
+mod counted;
 mod distant;
 mod exits;
 mod messages;
 mod own_release;
+mod recipes;
 mod round_trips;
 mod shards;
 mod shutdown;
+mod sink;
 mod slow_replies;
 mod stale_password;
 mod standbys;

@@ -3,6 +3,7 @@
 use dlocks::blocking::{Locks, Scope, ScopedGuard};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use rustix::process::{Pid, Signal, kill_process};
 use std::collections::HashMap;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -23,9 +24,17 @@ pub(crate) struct Worker {
 
 impl Worker {
     pub(crate) fn start(url: &str) -> Self {
+        Self::run(Self::command(), url)
+    }
+
+    pub(crate) fn command() -> Command {
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["--exact", "worker::serves_the_lines_of_its_parent", "--nocapture"]).env(URL, url);
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        command.args(["--exact", "worker::serves_the_lines_of_its_parent", "--nocapture"]);
+        command
+    }
+
+    pub(crate) fn run(mut command: Command, url: &str) -> Self {
+        let mut child = command.env(URL, url).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
         let (send, answers) = channel();
         std::thread::spawn(move || {
@@ -45,6 +54,14 @@ impl Worker {
     pub(crate) fn ask(&mut self, line: &str) -> String {
         self.send(line);
         self.answer()
+    }
+
+    pub(crate) fn pause(&self) {
+        dlock_fixtures::pause_process(Pid::from_child(&self.child));
+    }
+
+    pub(crate) fn resume(&self) {
+        kill_process(Pid::from_child(&self.child), Signal::CONT).unwrap();
     }
 }
 
@@ -85,8 +102,13 @@ fn serve(locks: &Locks, scopes: &Scopes, line: &str) -> String {
             std::mem::forget(locks.election("scheduler").ttl(Duration::from_secs(2)).campaign(address).unwrap());
             "leads".to_owned()
         }
-        ["join", name, folder] => {
-            crate::shards::join(locks, name, Path::new(folder));
+        ["close"] => locks.close().map(|()| "ok".to_owned()).unwrap(),
+        ["ids", file] => {
+            crate::recipes::write_ids(locks, Path::new(file));
+            "has lost its worker id".to_owned()
+        }
+        ["join", name, count, port] => {
+            crate::shards::join(locks, name, count.parse().unwrap(), port.parse().unwrap());
             "ok".to_owned()
         }
         ["leave"] => {

@@ -4,4 +4,5 @@
 mod fence;
 mod migration;
 mod named_locks;
+mod partitions;
 mod rollouts;
