@@ -122,6 +122,7 @@ def test_work_can_resign_and_close_resigns(memory: dlocks.Locks) -> None:
 
     shards = memory.shards("orders", 2).spawn("a", idle)
     eventually(lambda: shards.owned == [0, 1])
+    assert repr(shards) == "<dlocks.SpawnedShards 'orders' owned=[0, 1]>"
     memory.close()
     assert shards.owned == []
 

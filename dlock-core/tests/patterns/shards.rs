@@ -300,6 +300,8 @@ async fn dropped_handle_leaves_nothing_behind_even_during_a_move() {
     fleet.pass(2).await;
     drop((first, second));
     expect_empty(&fleet.memory).await;
+    fleet.pass(1).await;
+    assert_eq!(events::warnings().iter().filter(|warning| warning.contains("its handle was dropped")).count(), 2);
 }
 
 #[tokio::test(start_paused = true)]

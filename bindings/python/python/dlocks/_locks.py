@@ -226,7 +226,7 @@ class Locks:
         Args:
             key: The name of the shards. Their locks have keys below it.
             count: The number of shards, from 1 to 4,096.
-            ttl: How long the shards of a crashed replica have no owner.
+            ttl: How long the other replicas wait after one has crashed.
             margin: As for `lock`.
             max_hold: A shard's work counts as failed after this time, unless it returns or calls `extend_max_hold`.
             move_within: How long the work may take to finish its batch when its shard moves to another replica. After

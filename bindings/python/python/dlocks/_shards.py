@@ -1,6 +1,7 @@
 """Numbered parts of some work, which the living replicas share."""
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import cast
 
 from . import _deadlock, _info, _native, _worker
@@ -8,6 +9,7 @@ from ._arguments import Duration, duration, optional, text, wrong_type
 from ._block import Block
 from ._connection import Connection
 from ._context import Context
+from ._errors import Closed
 from ._held import Held
 from ._shard_worker import ShardWorker
 from ._waiting import wait, wait_async
@@ -17,10 +19,12 @@ from ._worker import RESIGN_WITHIN
 class SpawnedShards(Context["SpawnedShards"]):
     """A replica that works on its shards in the background. `Shards.spawn` creates it.
 
-    It gives up its shards at `resign`, at the end of `with shards:`, or when the client is closed.
+    It gives up its shards at `resign`, at the end of `with shards:`, or when the client is closed, but not when it is
+    dropped.
     """
 
-    def __init__(self, connection: Connection, shards: _native.SpawnedShards, worker: ShardWorker) -> None:
+    def __init__(self, connection: Connection, key: str, shards: _native.SpawnedShards, worker: ShardWorker) -> None:
+        self._key = key
         self._worker = worker
         self._connection = connection
         self._shards = shards
@@ -79,6 +83,11 @@ class SpawnedShards(Context["SpawnedShards"]):
     def _target(self, slot: _native.Slot, result: _info.Json) -> "SpawnedShards":
         return self
 
+    def __repr__(self) -> str:
+        with suppress(Closed):
+            return f"<dlocks.SpawnedShards {self._key!r} owned={self.owned}>"
+        return f"<dlocks.SpawnedShards {self._key!r} of the parent process>"
+
 
 class Shards:
     """Shards, from `Locks.shards`."""
@@ -93,7 +102,7 @@ class Shards:
 
         It calls `work` with the number and the lock of each shard that it owns: a plain function on a thread per
         shard, an async one in a task of this loop. `name` is what `dlock ls` shows as the owner, and replicas may
-        share it.
+        share it. Nothing can stop a thread, so a plain function must return once `held.is_resigning` is true.
 
         Work that returns is called again, at most twice a second. If it raises, the replica logs a warning, backs off
         and tries again. After three failures in a row, it leaves that shard to the other replicas for a while.
@@ -101,7 +110,8 @@ class Shards:
         self._connection.config.check_shards(self._settings, text("name", name))
         _worker.check(work, takes_shard=True)
         shards, runs = self._connection.client().spawn_shards(self._settings, name)
-        return SpawnedShards(self._connection, shards, ShardWorker(self._connection.key(self._key), runs, work))
+        worker = ShardWorker(self._connection.key(self._key), runs, work)
+        return SpawnedShards(self._connection, self._key, shards, worker)
 
     def __repr__(self) -> str:
         return f"<dlocks.Shards {self._key!r}>"

@@ -285,6 +285,8 @@ class Worker:
         # The end of the block also raises this error if the work has returned, or if the loss has cancelled it.
         if held and isinstance(error, LeaseLost) and _is_loss_of(held, error):
             loss = _LOSSES.get(error.lost_cause, "is no longer valid")
+            if run.shard is not None and error.lost_cause == "released":
+                loss = "was given up; let the work return sooner, or raise `move_within`, or the `within` of `resign`"
             logger.warning("the work under %r has ended after the loss of its lock, which %s", name, loss)
             return
         has_quit = held and held._held.is_stopping() and isinstance(error, InterruptedError)

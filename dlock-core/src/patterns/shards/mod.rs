@@ -19,6 +19,8 @@ use futures_util::FutureExt;
 use replica::Replica;
 use std::convert::Infallible;
 use std::fmt::Display;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use work::ShardWork;
 
@@ -78,7 +80,7 @@ impl Shards {
     /// The default of [`Shards::move_within`]: 30 seconds.
     pub const MOVE_WITHIN: Duration = Duration::from_secs(30);
 
-    /// Sets how long the shards of a crashed replica have no owner: see [`Lock::ttl`](crate::Lock::ttl).
+    /// Sets how long the other replicas wait after one has crashed: see [`Lock::ttl`](crate::Lock::ttl).
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.election = self.election.ttl(ttl);
         self
@@ -126,7 +128,8 @@ impl Shards {
     /// | has failed three times in a row | leaves the shard to the other replicas for 30 s |
     ///
     /// Each further failure doubles those 30 s, up to five minutes. Failures count as in a row unless the work has
-    /// returned `Ok` in between, or has run for five minutes.
+    /// returned `Ok` in between, or has run for five minutes. If no other replica can take the shard, this one keeps
+    /// trying.
     ///
     /// The replica retries through outages. It leaves with a warning if its first request fails in a way that ends an
     /// [election's candidate](Election::spawn), or if a setting is invalid. [`SpawnedShards::changed`] and
@@ -142,6 +145,8 @@ impl Shards {
         let (work, owned) = ShardWork::new(work, self.election.lock.0.max_hold);
         let this = self.clone();
         let name = name.into();
+        let has_resigned = Arc::<AtomicBool>::default();
+        let was_asked = has_resigned.clone();
         let task = Task::spawn(locks, locks.0.key(&self.members_key()).ok(), false, |control| async move {
             // The work must outlive the log line, because Python stops the replica as soon as the work is dropped.
             let ended = match this.check(&name) {
@@ -153,11 +158,16 @@ impl Shards {
                 Err(error) if error.kind() != ErrorKind::Closed => {
                     tracing::warn!(key, error = %error.chain(), "the replica has left the shards");
                 }
+                Ok(()) if !was_asked.load(Ordering::SeqCst) => tracing::warn!(
+                    key,
+                    "the replica has left the shards, because its handle was dropped; keep the result of spawn, and \
+                     call resign_within at shutdown"
+                ),
                 _ => tracing::info!(key, "the replica has left the shards"),
             }
             ended
         });
-        SpawnedShards::new(task, owned, self.key(), locks.clock())
+        SpawnedShards::new(task, owned, has_resigned, self.key(), locks.clock())
     }
 
     fn check(&self, name: &str) -> Result<()> {

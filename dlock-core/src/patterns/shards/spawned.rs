@@ -5,12 +5,13 @@ use super::work::Terms;
 use crate::patterns::background::Task;
 use crate::{Clock, Error, ErrorKind, Held, Moment, Result};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::DropGuard;
 
 /// A replica that works on its shards in the background: see [`Shards::spawn_fallible`](crate::Shards::spawn_fallible).
-/// Dropping the last clone stops the work, and resigns in the [background](crate::Locks#shutdown).
+/// Dropping the last clone stops the work with a warning, and resigns in the [background](crate::Locks#shutdown).
 #[derive(Clone, Debug)]
 #[must_use = "dropping the last handle gives up the shards"]
 #[non_exhaustive]
@@ -19,15 +20,23 @@ pub struct SpawnedShards {
     terms: watch::Receiver<Terms>,
     /// What `changed` has returned last.
     seen: Vec<usize>,
+    /// Tells the task that it was not ended by a dropped handle.
+    has_resigned: Arc<AtomicBool>,
     key: Arc<str>,
     clock: Clock,
     _last: Arc<DropGuard>,
 }
 
 impl SpawnedShards {
-    pub(super) fn new(task: Task, terms: watch::Receiver<Terms>, key: &str, clock: &Clock) -> Self {
+    pub(super) fn new(
+        task: Task,
+        terms: watch::Receiver<Terms>,
+        has_resigned: Arc<AtomicBool>,
+        key: &str,
+        clock: &Clock,
+    ) -> Self {
         let _last = Arc::new(task.abort.clone().drop_guard());
-        Self { task, terms, seen: Vec::new(), key: key.into(), clock: clock.clone(), _last }
+        Self { task, terms, seen: Vec::new(), has_resigned, key: key.into(), clock: clock.clone(), _last }
     }
 
     /// The shards that this replica owns now, in ascending order. It reads only the local clock, as
@@ -76,6 +85,7 @@ impl SpawnedShards {
     /// # Errors
     /// The error that has ended the replica earlier, or one of [`Leadership::resign`](crate::Leadership::resign).
     pub async fn resign(&self) -> Result<()> {
+        self.has_resigned.store(true, Ordering::SeqCst);
         self.task.abort.cancel();
         self.task.left(Moment::MAX).await
     }
@@ -90,6 +100,7 @@ impl SpawnedShards {
     /// # Errors
     /// The same errors as [`resign`](Self::resign).
     pub async fn resign_within(&self, limit: Duration) -> Result<()> {
+        self.has_resigned.store(true, Ordering::SeqCst);
         self.task.ask_to_stop();
         let time_up = self.clock.now() + limit;
         if self.clock.timeout_at(time_up, self.task.ended()).await.is_none() {
@@ -100,7 +111,7 @@ impl SpawnedShards {
                     key,
                     ?shards,
                     ?limit,
-                    "the work of some shards has not returned in time, and is dropped"
+                    "the work of some shards has not returned in time, and loses its locks"
                 );
             }
             self.task.abort.cancel();
