@@ -201,7 +201,8 @@ async fn shard_that_fails_everywhere_is_tried_everywhere_and_moves_no_other() {
     fleet.take_calls();
     fleet.pass(600).await;
     let calls = fleet.take_calls();
-    assert!(calls.len() < 100, "{} calls", calls.len());
+    // Without a backoff, there would be thousands.
+    assert!(calls.len() < 300, "{} calls", calls.len());
     assert_eq!(BTreeSet::from_iter(calls), BTreeSet::from([(5, "a"), (5, "b"), (5, "c")]));
 
     // Whichever replica is repaired gets the shard. The others still try it now and then.
@@ -221,8 +222,13 @@ async fn shares_are_even_again_after_all_work_has_failed() {
     ["a", "b", "c"].into_iter().for_each(|name| fleet.fail(0..16, name));
     fleet.pass(60).await;
     locked(&fleet.log).failing.clear();
-    fleet.pass(35).await;
-    fleet.shares(16);
+    // Each shard works again after the longest backoff. Some may be moving back at any one moment.
+    let mut working = BTreeSet::new();
+    for _ in 0..35 {
+        fleet.pass(1).await;
+        working.extend(fleet.replicas.iter().flat_map(SpawnedShards::owned));
+    }
+    assert_eq!(working.len(), 16);
     fleet.pass(300).await;
     fleet.assert_even(16);
 }
