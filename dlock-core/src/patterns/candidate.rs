@@ -239,7 +239,7 @@ impl Candidate {
         let time_up = self.clock.now() + limit;
         if self.clock.timeout_at(time_up, self.task.ended()).await.is_none() {
             if let Some(held) = self.held() {
-                tracing::warn!(key = %held.key(), ?limit, "the leader's work has not returned in time, so its term ends");
+                tracing::warn!(key = %held.key(), ?limit, "the leader's work has not returned in time; resigning now");
             }
             self.task.abort.cancel();
         }
