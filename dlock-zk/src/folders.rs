@@ -3,14 +3,19 @@
 use crate::config::Settings;
 use crate::error::{forbidden_root, from_zk, not_a_folder};
 use crate::names::{folder, queue};
+use dlock_core::__private::in_groups;
 use dlock_core::backend::session::{EntryMetadata, Queue, QueueEntry};
 use dlock_core::{Effect, LockInfo, LockKey, Mode, Result};
+use futures_util::TryStreamExt;
 use futures_util::future::{join, try_join_all};
 use std::sync::Once;
 use zookeeper_client::{Client, CreateMode, Error as Zk, MultiReadResult, MultiWriteError, Stat};
 
 /// The maximum number of nodes to read in one request.
 pub(crate) const READ_AT_ONCE: usize = 200;
+
+/// The number of such requests for labels in flight. A page of long queues must not take longer than a listing may.
+const LABEL_READS: usize = 8;
 
 /// How often [`read_with_labels`] lists a folder whose nodes keep vanishing before their labels are read.
 const MOST_LISTINGS: usize = 3;
@@ -39,14 +44,15 @@ pub(crate) async fn leave(client: &Client, own: &QueueEntry, queue: &Queue) -> R
 /// Reads the label and the join time of each queue entry. Only dlock's own nodes contain these values. Removes the
 /// entries whose nodes have been deleted since the listing.
 pub(crate) async fn read_labels(client: &Client, entries: &mut Vec<QueueEntry>) -> Result<(), Zk> {
-    let mut nodes = Vec::new();
+    let mut reads = Vec::new();
     for entries in entries.chunks(READ_AT_ONCE) {
         let mut reader = client.new_multi_reader();
         for entry in entries {
             reader.add_get_data(&entry.name)?;
         }
-        nodes.extend(reader.commit().await?);
+        reads.push(async move { reader.commit().await });
     }
+    let nodes: Vec<_> = in_groups(reads.into_iter(), LABEL_READS).try_concat().await?;
     let mut nodes = nodes.into_iter();
     entries.retain_mut(|entry| match nodes.next() {
         Some(MultiReadResult::Data { data, stat }) => {
@@ -78,6 +84,36 @@ pub(crate) async fn read_with_labels(client: &Client, folder: &str, key: &LockKe
     let mut info = listed.info(key);
     info.holders.iter_mut().for_each(|holder| holder.has_left = true);
     Ok(info)
+}
+
+/// Reads several locks in two round trips. Leaves out each lock that needs a closer look by [`read_with_labels`]: its
+/// folder is empty or unreadable, or all its nodes have vanished before their labels were read.
+pub(crate) async fn read_page(client: &Client, root: &str, keys: &[LockKey]) -> Result<Vec<LockInfo>, Zk> {
+    let mut reader = client.new_multi_reader();
+    for key in keys {
+        reader.add_get_children(&folder(root, key))?;
+    }
+    let (synced, listed) = join(client.sync(root), reader.commit()).await;
+    synced?;
+    let mut entries = Vec::new();
+    for (key, node) in keys.iter().zip(listed?) {
+        if let MultiReadResult::Children { children } = node {
+            let folder = folder(root, key);
+            warn_of_blind_recipes(&folder, &children);
+            entries.extend(queue(&folder, &children).entries);
+        }
+    }
+    read_labels(client, &mut entries).await?;
+    let mut entries = entries.into_iter().peekable();
+    let mut locks = Vec::new();
+    for key in keys {
+        let start = folder(root, key) + "/";
+        let entries: Vec<_> = std::iter::from_fn(|| entries.next_if(|entry| entry.name.starts_with(&start))).collect();
+        if !entries.is_empty() {
+            locks.push(Queue { revision: 0, entries }.info(key));
+        }
+    }
+    Ok(locks)
 }
 
 /// Leaves out the locks whose folders are empty. The server removes those only after a while.

@@ -7,7 +7,8 @@ use crate::containers::Containers;
 use crate::counter::restart_counter;
 use crate::error::from_zk;
 use crate::folders::{
-    create_root, delete, in_use, latest_children, leave, read_folder, read_labels, read_latest, read_with_labels,
+    create_root, delete, in_use, latest_children, leave, read_folder, read_labels, read_latest, read_page,
+    read_with_labels,
 };
 use crate::keep_alive::{KeepAlive, confirm};
 use crate::names::{entry, folder, is_past_the_counter, prefix};
@@ -419,6 +420,11 @@ impl SessionStore for ZkStore {
     async fn inspect(&self, session: Option<&ZkSession>, key: &LockKey) -> Result<LockInfo> {
         let client = self.any_client(session).await?;
         read_with_labels(&client, &self.folder(key), key).await
+    }
+
+    async fn inspect_page(&self, session: Option<&ZkSession>, keys: &[LockKey]) -> Vec<LockInfo> {
+        let Ok(client) = self.any_client(session).await else { return Vec::new() };
+        read_page(&client, self.clients.root(), keys).await.unwrap_or_default()
     }
 
     async fn keys(&self, session: Option<&ZkSession>, prefix: &str) -> Result<Vec<LockKey>> {

@@ -3,6 +3,7 @@
 use super::notes::{JobNotes, notes_of};
 use super::outlook;
 use super::timetable::Facts;
+use crate::backend::listing::{LIMITED_GROUP, in_groups};
 use crate::client::runtime::cooperate;
 use crate::types::ledger::{Ledger, millis_at};
 use crate::types::note::{MOVE_KEYS, decode};
@@ -41,8 +42,11 @@ impl Locks {
     /// The same errors as [`Locks::list`].
     pub fn jobs(&self, prefix: &str) -> BoxStream<'static, Result<JobHistory>> {
         let locks = self.clone();
-        let notes = stream::once(all_notes(self.clone(), prefix.to_owned())).map_ok(stream::iter).try_flatten();
-        notes.try_filter_map(move |(name, notes)| listed(locks.clone(), name, notes)).boxed()
+        let jobs = stream::once(all_notes(self.clone(), prefix.to_owned())).map_ok(move |all| {
+            let locks = locks.clone();
+            in_groups(all.into_iter().map(move |found| listed(locks.clone(), found)), LIMITED_GROUP)
+        });
+        jobs.try_flatten().try_filter_map(|job| ready(Ok(job))).boxed()
     }
 }
 
@@ -89,7 +93,8 @@ async fn all_notes(locks: Locks, prefix: String) -> Result<Vec<Result<(LockKey, 
     Ok(jobs.into_iter().filter(|(name, _)| has_prefix(name)).map(Ok).chain(errors.into_iter().map(Err)).collect())
 }
 
-async fn listed(locks: Locks, name: LockKey, found: Listed) -> Result<Option<JobHistory>> {
+async fn listed(locks: Locks, found: Result<(LockKey, Listed)>) -> Result<Option<JobHistory>> {
+    let (name, found) = found?;
     let notes = JobNotes::new(locks.0.store.clone(), name);
     let orders = match found.orders {
         None if notes.has_long_name() => notes.read_orders().await?,

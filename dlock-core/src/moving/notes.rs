@@ -1,7 +1,9 @@
 //! Keeps each job's note in both stores of a move (rule M6).
 
 use super::pair::{Pair, Side, both};
+use crate::backend::listing::{LIMITED_GROUP, in_groups};
 use crate::backend::{Note, NoteStore};
+use crate::flow::limiter::{Class, Limiter};
 use crate::types::archive::{self, Archive};
 use crate::types::ledger::Ledger;
 use crate::types::note::{MOVE_KEYS, decode};
@@ -81,27 +83,39 @@ impl Pair {
 
     /// Carries all notes over, because a switch applies to every prefix. A user with fewer rights carries those under
     /// `prefix`.
-    pub(super) async fn carry_notes(&self, prefix: Option<&str>) -> Result<()> {
-        match (self.carry_under("").await, prefix) {
+    pub(super) async fn carry_notes(&self, prefix: Option<&str>, in_flight: Option<usize>) -> Result<()> {
+        let limiter = &Limiter::new(self.clock.clone(), self.op_timeout, in_flight);
+        match (self.carry_under("", limiter).await, prefix) {
             (Err(error), Some(prefix)) if error.kind() == ErrorKind::Unauthorized => {
                 tracing::warn!(prefix, error = %error.chain(), "only the jobs under the prefix are copied");
-                self.carry_under(&format!("{prefix}/")).await
+                self.carry_under(&format!("{prefix}/"), limiter).await
             }
             (carried, _) => carried,
         }
     }
 
-    async fn carry_under(&self, prefix: &str) -> Result<()> {
+    async fn carry_under(&self, prefix: &str, limiter: &Limiter) -> Result<()> {
         let mut notes = self.old.list_notes(prefix);
         let mut names = Vec::new();
         while let Some((name, _)) = self.old.read(self.read_by(), notes.try_next()).await? {
             names.push(name);
         }
         names.retain(|name| !name.as_str().starts_with(MOVE_KEYS));
-        for name in names {
-            self.carry(&name).await?;
+        let carries = names.into_iter().map(|name| async move { (self.carry_in_slot(&name, limiter).await, name) });
+        let mut carries = in_groups(carries, LIMITED_GROUP).boxed();
+        while let Some((carried, name)) = carries.next().await {
+            // The group itself may be the cause: it can overload a small store, and a job's note and its archive can
+            // conflict. This attempt is alone, so its error counts.
+            if carried.is_err() {
+                self.carry(&name).await?;
+            }
         }
         Ok(())
+    }
+
+    async fn carry_in_slot(&self, name: &LockKey, limiter: &Limiter) -> Result<bool> {
+        let slot = limiter.admit(Class::Notes, name.as_str()).await?;
+        self.carry(name).await.inspect(|_| slot.answered())
     }
 }
 

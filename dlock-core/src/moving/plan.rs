@@ -4,6 +4,7 @@ use super::backend::{MovingBackend, check_different, own_request};
 use super::pair::{Pair, SWITCH_LABEL, Side, both, switch_in};
 use super::permissions::Access;
 use super::switches::{Mark, StoredSwitch, Switches};
+use crate::api::locks::checked_in_flight;
 use crate::types::note::MOVE_KEYS;
 use crate::url::risks::Risk;
 use crate::{
@@ -202,7 +203,9 @@ impl StoreMove {
             self.check_headroom(next_token(&pair.old, pair.op_timeout).await?)?;
         }
         let prefix = self.prefix.as_deref().filter(|prefix| !prefix.is_empty());
-        pair.carry_notes(prefix).await.map_err(|error| error.during("copy the runs of the jobs", None))?;
+        let in_flight = self.both.param("in_flight").and_then(|text| text.trim().parse().ok());
+        let carried = pair.carry_notes(prefix, in_flight.map(checked_in_flight).transpose()?).await;
+        carried.map_err(|error| error.during("copy the runs of the jobs", None))?;
         // The lock comes first, so that all clients switch at the same moment.
         let switch = self.switch_as_lock().await?;
         let refused = self.update_refusals(prefix).await;

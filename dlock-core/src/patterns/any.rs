@@ -2,17 +2,24 @@
 
 use super::into_lock::{IntoLock, add_settings, check_client};
 use crate::api::acquire::wait_for_cleanup;
+use crate::backend::listing::{LIMITED_GROUP, in_groups};
 use crate::client::cleanups::Selection;
 use crate::client::machine::{FIRST_ANSWER, GRACE};
 use crate::client::runtime::cooperative;
 use crate::client::watchdog::while_polled;
 use crate::flow::retry::Stake;
-use crate::{Error, ErrorKind, Held, Lock, LockGuard, LockKey, Locks, Moment, Result};
+use crate::{Error, ErrorKind, Held, Lock, LockGuard, LockKey, Locks, Mode, Moment, Result, Standing};
 use futures_util::StreamExt;
 use futures_util::future::{join_all, select_all};
 use futures_util::stream::FuturesUnordered;
 use std::pin::Pin;
 use std::time::Duration;
+
+/// A call tries this many locks one by one, because a pool with room usually has a free lock among them.
+const TRIED_FIRST: usize = 3;
+/// The call then reads groups of these sizes, and tries only the locks that may be free. The groups grow, because the
+/// reads beyond the first free lock are wasted.
+const READ_TOGETHER: [usize; 3] = [4, 12, AnyLock::MAX_LOCKS];
 
 impl Locks {
     /// Returns a choice of locks, of which a call takes the first free one. Each is a key, or a [`Lock`] with its
@@ -129,8 +136,9 @@ impl AnyLock {
 
     /// Takes the first lock that is free now, and returns `None` if there is none.
     ///
-    /// The call first tries each lock without waiting. Only if all are busy does it wait for its own client's
-    /// unfinished releases of them, for `op_timeout` at most. It then takes the first lock that such a release frees.
+    /// The call first checks each lock without waiting, which takes a few round trips even for many locks. Only if all
+    /// are busy does it wait for its own client's unfinished releases of them, for `op_timeout` at most. It then takes
+    /// the first lock that such a release frees.
     ///
     /// # Cancel safety
     /// Cancel-safe: a dropped future leaves no lock behind. The clean-up runs in the
@@ -194,9 +202,30 @@ impl AnyLock {
         self.choices.iter().try_for_each(|lock| check_client(lock, &self.locks))?;
         self.locks.0.connect().await.inspect_err(|error| self.choices[0].0.count_error(error))?;
         self.choices.iter().try_for_each(|lock| lock.requested_ttl().map(drop))?;
-        let cleanups = &self.locks.0.store.cleanups;
         let mut in_cleanup = Vec::new();
-        for choice in &self.choices {
+        let (first, mut rest) = self.choices.split_at(count.min(TRIED_FIRST));
+        if let Some(guard) = self.try_in_order(first.iter().collect(), &mut in_cleanup).await? {
+            return Ok(Some(guard));
+        }
+        for size in READ_TOGETHER {
+            let group;
+            (group, rest) = rest.split_at(size.min(rest.len()));
+            let candidates = self.without_busy(group).await;
+            if let Some(guard) = self.try_in_order(candidates, &mut in_cleanup).await? {
+                return Ok(Some(guard));
+            }
+        }
+        self.try_after_cleanups(&in_cleanup).await
+    }
+
+    /// Adds the busy locks that the client is releasing to `in_cleanup`.
+    async fn try_in_order(
+        &self,
+        choices: Vec<&Lock>,
+        in_cleanup: &mut Vec<(LockKey, Lock)>,
+    ) -> Result<Option<LockGuard>> {
+        let cleanups = &self.locks.0.store.cleanups;
+        for choice in choices {
             let key = self.locks.0.key(&choice.0.key)?;
             let mut lock = choice.clone();
             lock.0.waits_if_busy = true;
@@ -209,7 +238,37 @@ impl AnyLock {
                 in_cleanup.push((key, lock));
             }
         }
-        self.try_after_cleanups(&in_cleanup).await
+        Ok(None)
+    }
+
+    /// Reads the locks together, and leaves out the busy ones.
+    async fn without_busy<'a>(&self, group: &'a [Lock]) -> Vec<&'a Lock> {
+        // A read would save nothing.
+        if group.len() <= 1 {
+            return group.iter().collect();
+        }
+        let reads: Vec<_> = group.iter().map(|lock| self.is_seen_busy(lock)).collect();
+        let is_busy: Vec<_> = in_groups(reads.into_iter(), LIMITED_GROUP).collect().await;
+        group.iter().zip(is_busy).filter(|(_, is_busy)| !is_busy).map(|(lock, _)| lock).collect()
+    }
+
+    /// Whether a read shows that a try would find the lock busy. In any doubt, the lock gets its try, which also
+    /// reports the errors.
+    async fn is_seen_busy(&self, lock: &Lock) -> bool {
+        let store = &self.locks.0.store;
+        let (Ok(key), Some(mode)) = (self.locks.0.key(&lock.0.key), lock.0.mode) else { return false };
+        if store.cleanups.is_pending(&key) {
+            return false;
+        }
+        // A key that hangs must not hide the free locks of its group for long.
+        let answer_by = store.clock.now() + store.settings.op_timeout / 5;
+        let Some(Ok(info)) = store.clock.timeout_at(answer_by, self.locks.inspect(&lock.0.key)).await else {
+            return false;
+        };
+        let holders = info.holders.iter().filter(|holder| !holder.has_left && holder.remaining != Some(Duration::ZERO));
+        let queue: Vec<_> = holders.map(|holder| holder.mode.unwrap_or(Mode::Exclusive)).chain([mode]).collect();
+        let must_wait = matches!(Standing::with_smallest_limit(&queue, queue.len() - 1), Standing::Waits { .. });
+        must_wait && !store.cleanups.is_pending(&key)
     }
 
     /// Asks once more for each busy lock as soon as the client's cleanups of it have ended, so that one which hangs

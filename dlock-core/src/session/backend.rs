@@ -17,7 +17,7 @@ use crate::{
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +35,11 @@ const READ_AGAIN: Duration = Duration::from_secs(30);
 /// extra request is not worth it for a short wait.
 const SHORT_WAIT: Duration = Duration::from_millis(500);
 
-/// The number of locks that `list` reads at the same time.
+/// The number of locks in one page of a listing. Only one page is in flight, so that keep-alives don't queue behind a
+/// long listing.
+const PAGE: usize = 100;
+
+/// The number of locks that `list` reads at the same time if a page lacks them.
 const LISTED_AT_ONCE: usize = 16;
 
 /// The outcome of waiting in the store's queue.
@@ -206,6 +210,24 @@ impl<S: SessionStore> SessionBackend<S> {
         }
         clock.sleep_until(read_again).await;
     }
+
+    /// Returns the locks in the order of their keys.
+    async fn read_page(self, keys: Vec<LockKey>) -> BoxStream<'static, Result<LockInfo>> {
+        let session = self.0.any();
+        let page = self.0.store.inspect_page(session.as_ref().map(|session| &session.handle), &keys).await;
+        let mut page: BTreeMap<_, _> = page.into_iter().map(|info| (info.key.clone(), info)).collect();
+        let locks = keys.into_iter().map(move |key| {
+            let this = self.clone();
+            let found = page.remove(&key);
+            async move {
+                match found {
+                    Some(info) => Ok(finished_job::as_of_now(info, &this.0.clock)),
+                    None => this.inspect(&key).await.map_err(|error| error.during("list", Some(&key))),
+                }
+            }
+        });
+        in_groups(locks, LISTED_AT_ONCE).boxed()
+    }
 }
 
 #[async_trait]
@@ -311,12 +333,8 @@ impl<S: SessionStore> LockBackend for SessionBackend<S> {
         let locks = async move {
             let session = this.0.any();
             let keys = this.0.store.keys(session.as_ref().map(|session| &session.handle), &prefix).await?;
-            let keys = BTreeSet::from_iter(keys);
-            let locks = keys.into_iter().map(move |key| {
-                let this = this.clone();
-                async move { this.inspect(&key).await.map_err(|error| error.during("list", Some(&key))) }
-            });
-            Ok::<_, Error>(in_groups(locks, LISTED_AT_ONCE))
+            let pages = futures_util::stream::iter(BTreeSet::from_iter(keys)).chunks(PAGE);
+            Ok::<_, Error>(pages.then(move |keys| this.clone().read_page(keys)).flatten())
         };
         let is_in_use = |info: &Result<LockInfo>| {
             let is_free =

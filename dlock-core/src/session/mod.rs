@@ -260,6 +260,15 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
     /// lock. So never report the lock as free because all entries of an earlier listing have vanished.
     async fn inspect(&self, session: Option<&Self::Session>, key: &LockKey) -> Result<LockInfo>;
 
+    /// Like [`inspect`](Self::inspect), for up to 100 locks of a listing. Implement it if one request can read several
+    /// locks.
+    ///
+    /// The result may be in any order, and may leave out any lock, for example after an error. The listing then calls
+    /// `inspect` for that lock, which reports the error.
+    async fn inspect_page(&self, _session: Option<&Self::Session>, _keys: &[LockKey]) -> Vec<LockInfo> {
+        Vec::new()
+    }
+
     /// Lists the keys that begin with `prefix` and may have a holder or a waiter. A key may appear more than once.
     async fn keys(&self, session: Option<&Self::Session>, prefix: &str) -> Result<Vec<LockKey>>;
 

@@ -264,6 +264,11 @@ impl SessionStore for EtcdStore {
         Ok(self.describe(key, &found, Clock::system().now() + self.requests.op_timeout / 4).await)
     }
 
+    /// A server may allow fewer operations in a transaction, and the user may lack the permission for one lock.
+    async fn inspect_page(&self, _: Option<&EtcdSession>, keys: &[LockKey]) -> Vec<LockInfo> {
+        self.describe_page(keys).await.unwrap_or_default()
+    }
+
     async fn keys(&self, _: Option<&EtcdSession>, prefix: &str) -> Result<Vec<LockKey>> {
         let Some(entry_prefix) = self.names.entry_prefix(prefix) else { return Ok(Vec::new()) };
         let (_, kvs) = self.requests.get(entry_prefix, GetOptions::new().with_prefix().with_keys_only()).await?;

@@ -2,10 +2,14 @@
 
 use super::{EtcdStore, seconds};
 use crate::error::{from_etcd, is_lease_gone, is_out_of_range};
+use crate::requests::revision;
+use dlock_core::__private::in_groups;
 use dlock_core::backend::session::{EntryMetadata, EntryNames, Queue, QueueEntry};
 use dlock_core::{Clock, HolderId, LockInfo, LockKey, Mode, Moment, Result};
-use etcd_client::{Client, GetOptions, KeyValue, LeaseTimeToLiveOptions, LeaseTimeToLiveResponse};
-use futures_util::future::join_all;
+use etcd_client::{
+    Client, GetOptions, KeyValue, LeaseTimeToLiveOptions, LeaseTimeToLiveResponse, Txn, TxnOp, TxnOpResponse,
+};
+use futures_util::StreamExt;
 use std::collections::{HashMap, HashSet};
 
 /// A queue, and the leases of its entries in queue order.
@@ -14,7 +18,8 @@ pub(super) struct QueueWithLeases {
     pub(super) leases: Vec<i64>,
 }
 
-/// For each lock, the remaining lease time is fetched for at most this many holders.
+/// For each lock, the remaining lease time is fetched for at most this many holders. No more such requests are in
+/// flight at once.
 const MOST_SESSIONS: usize = 32;
 
 impl EtcdStore {
@@ -60,17 +65,45 @@ impl EtcdStore {
     /// by `answer_by`.
     pub(super) async fn describe(&self, key: &LockKey, found: &QueueWithLeases, answer_by: Moment) -> LockInfo {
         let mut info = found.queue.info(key);
-        let shown = info.holders.len().min(MOST_SESSIONS);
-        let leases: HashSet<i64> = found.leases.iter().copied().take(shown).collect();
-        let asked = leases.into_iter().map(|lease| async move {
+        self.add_remaining(&mut [(&mut info, &found.leases)], answer_by).await;
+        info
+    }
+
+    /// Reads several locks in one transaction.
+    pub(super) async fn describe_page(&self, keys: &[LockKey]) -> Result<Vec<LockInfo>> {
+        let read = |key| TxnOp::get(self.names.folder(key), Some(GetOptions::new().with_prefix()));
+        let reads: Vec<_> = keys.iter().map(read).collect();
+        let response = self.requests.txn(Txn::new().and_then(reads)).await.map_err(from_etcd)?;
+        let revision = revision(response.header());
+        let mut locks = Vec::new();
+        for (key, response) in keys.iter().zip(response.op_responses()) {
+            if let TxnOpResponse::Get(mut folder) = response {
+                let found = self.to_queue(revision, folder.take_kvs());
+                locks.push((found.queue.info(key), found.leases));
+            }
+        }
+        let mut borrowed: Vec<_> = locks.iter_mut().map(|(info, leases)| (info, leases.as_slice())).collect();
+        self.add_remaining(&mut borrowed, Clock::system().now() + self.requests.op_timeout / 4).await;
+        Ok(locks.into_iter().map(|(info, _)| info).collect())
+    }
+
+    /// Asks once for the remaining time of each holder's session. Each lock comes with the leases of its entries.
+    async fn add_remaining(&self, locks: &mut [(&mut LockInfo, &[i64])], answer_by: Moment) {
+        let mut sessions = HashSet::new();
+        for (info, leases) in locks.iter() {
+            sessions.extend(leases.iter().copied().take(info.holders.len().min(MOST_SESSIONS)));
+        }
+        let ask = |lease| async move {
             let answer = Clock::system().timeout_at(answer_by, self.time_to_live(lease, false)).await;
             (lease, answer.and_then(Result::ok).flatten().and_then(|answer| seconds(answer.ttl())))
-        });
-        let remaining: HashMap<_, _> = join_all(asked).await.into_iter().collect();
-        for (holder, lease) in info.holders.iter_mut().zip(&found.leases) {
-            holder.remaining = remaining.get(lease).copied().flatten();
+        };
+        let asked: Vec<_> = sessions.into_iter().map(ask).collect();
+        let remaining: HashMap<_, _> = in_groups(asked.into_iter(), MOST_SESSIONS).collect().await;
+        for (info, leases) in locks {
+            for (holder, lease) in info.holders.iter_mut().zip(*leases) {
+                holder.remaining = remaining.get(lease).copied().flatten();
+            }
         }
-        info
     }
 
     /// Returns the remaining time of a lease and, if requested, its keys. Returns `None` if the lease is gone.

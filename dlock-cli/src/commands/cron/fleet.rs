@@ -7,7 +7,7 @@
 use crate::commands::jobs::REPLICAS;
 use crate::crontab::KEYS;
 use crate::{messages, text};
-use dlocks::__private::{Retired, reinstate, retire};
+use dlocks::__private::{LIMITED_GROUP, Retired, in_groups, reinstate, retire};
 use dlocks::{ErrorKind, HolderInfo, Job, LockGuard, Locks, Moment};
 use futures_util::StreamExt;
 use std::collections::BTreeMap;
@@ -163,8 +163,10 @@ impl Member {
     }
 
     async fn reinstate_own_jobs(&self) -> dlocks::Result<()> {
-        for (key, job) in &self.jobs {
-            if unless_damaged(Box::pin(reinstate(job)).await)? == Some(true) {
+        let checks = self.jobs.clone().into_iter().map(|(key, job)| async move { (key, reinstate(&job).await) });
+        let mut checks = in_groups(checks, LIMITED_GROUP).boxed();
+        while let Some((key, was_retired)) = checks.next().await {
+            if unless_damaged(was_retired)? == Some(true) {
                 messages::queue(&format!("{key}: no longer retired, because this replica has it"));
             }
         }

@@ -5,8 +5,9 @@
 use super::run::{log, time_until};
 use crate::crontab::CronJob;
 use crate::text;
-use dlocks::__private::{OpenTime, open_time};
+use dlocks::__private::{LIMITED_GROUP, OpenTime, in_groups, open_time};
 use dlocks::{ErrorKind, Job, RunState};
+use futures_util::StreamExt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::sync::{Mutex, watch};
@@ -67,13 +68,15 @@ impl Order {
     /// The other late jobs that have yet to finish a time before `own`, earliest first.
     async fn open_before(&self, own: SystemTime, own_key: &str) -> Vec<(SystemTime, Arc<Peer>)> {
         let mut earlier = Vec::new();
-        for peer in self.peers().await.iter() {
-            if peer.key != own_key
-                && let Some(open) = peer.look(LONGEST_PAUSE).await
+        let others: Vec<_> = self.peers().await.iter().filter(|peer| peer.key != own_key).cloned().collect();
+        let looks = others.into_iter().map(|peer| async move { (peer.look(LONGEST_PAUSE).await, peer) });
+        let mut looks = in_groups(looks, LIMITED_GROUP).boxed();
+        while let Some((open, peer)) = looks.next().await {
+            if let Some(open) = open
                 && open.scheduled_at < own
                 && open.running_since.is_none_or(|started| started > open.scheduled_at + PUNCTUAL)
             {
-                earlier.push((open.scheduled_at, peer.clone()));
+                earlier.push((open.scheduled_at, peer));
             }
         }
         earlier.sort_by_key(|(time, _)| *time);
