@@ -1,6 +1,6 @@
 //! [`Memory`]: locks within one process.
 
-use crate::backend::{Note, NoteStore};
+use crate::backend::{Note, NoteStore, NoteSwap};
 use crate::record::{Change, ClockReading, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier};
 use crate::types::mutex::locked;
 use crate::{
@@ -248,6 +248,10 @@ impl NoteStore for MemoryStore {
             notes.insert(name.clone(), text.to_owned());
         }
         Ok(is_expected)
+    }
+
+    async fn swap_note_versioned(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<NoteSwap> {
+        Ok(NoteSwap::new(self.swap_note(name, expected, text).await?, Some(String::new())))
     }
 
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {

@@ -4,7 +4,7 @@ use crate::error::from_etcd;
 use crate::requests::Requests;
 use async_trait::async_trait;
 use dlock_core::backend::session::EntryNames;
-use dlock_core::backend::{Note, NoteStore};
+use dlock_core::backend::{Note, NoteStore, NoteSwap};
 use dlock_core::{Error, LockKey, Result};
 use etcd_client::{Compare, CompareOp, GetOptions, Txn, TxnOp};
 use futures_core::stream::BoxStream;
@@ -36,6 +36,10 @@ impl NoteStore for Notes {
         };
         let txn = Txn::new().when([is_unchanged]).and_then([TxnOp::put(key, text, None)]);
         Ok(self.requests.txn(txn).await.map_err(from_etcd)?.succeeded())
+    }
+
+    async fn swap_note_versioned(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<NoteSwap> {
+        Ok(NoteSwap::new(self.swap_note(name, expected, text).await?, Some(String::new())))
     }
 
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {

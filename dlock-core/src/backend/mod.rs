@@ -44,7 +44,7 @@ pub use crate::url::table::{Parameter, PathKind, Property, StoreTable};
 pub use cancel::Cancel;
 pub use capabilities::{Capabilities, InspectFields, Lifetime, TokenSurvives, TtlRange, Wake};
 pub use lease::{Deadline, Lease, Release, drift, valid_until};
-pub use notes::NoteStore;
+pub use notes::{NoteStore, NoteSwap};
 pub use notifier::{Subscription, WaiterNotifier};
 pub use parked::Parked;
 pub use release_state::ReleaseState;

@@ -37,9 +37,40 @@ pub trait NoteStore: Send + Sync {
     /// [`Effect::Unknown`](crate::Effect::Unknown) if the text may have been written. Don't repeat such a write.
     async fn swap_note(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<bool>;
 
+    /// Like [`swap_note`](Self::swap_note), and also returns the note's new version if the backend knows it. That saves
+    /// one read in each run of a job. The default knows the version only if `expected` has an empty one.
+    ///
+    /// # Errors
+    /// The same errors as `swap_note`.
+    async fn swap_note_versioned(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<NoteSwap> {
+        let compares_text = expected.is_some_and(|note| note.version.is_empty());
+        Ok(NoteSwap::new(self.swap_note(name, expected, text).await?, compares_text.then(String::new)))
+    }
+
     /// Lists the name and the text of each note whose name begins with `prefix`, once, in any order. No character is a
     /// wildcard.
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>>;
+}
+
+/// The result of [`NoteStore::swap_note_versioned`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NoteSwap {
+    /// The text was written. The value is the [`Note::version`] that a read would now return, if it is known.
+    Written(Option<String>),
+    /// The note differs, and nothing was written.
+    Conflict,
+}
+
+impl NoteSwap {
+    /// Combines the result of [`NoteStore::swap_note`] with the version that a written note has.
+    pub fn new(is_written: bool, version: Option<String>) -> Self {
+        if is_written { Self::Written(version) } else { Self::Conflict }
+    }
+
+    /// Whether the text was written.
+    pub fn is_written(&self) -> bool {
+        matches!(self, Self::Written(_))
+    }
 }
 
 /// For dlock's own stores only. Keeps most requests for notes outside a pool of connections, because a thousand jobs

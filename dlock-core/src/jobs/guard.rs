@@ -5,6 +5,7 @@ use super::call::{JobCall, Try};
 use super::notes::{Decision, JobNotes};
 use super::outlook;
 use super::report::Report;
+use crate::backend::Note;
 use crate::client::call::Call;
 use crate::client::destructors::with_thread_locals;
 use crate::flow::retry::Stake;
@@ -12,6 +13,7 @@ use crate::types::label;
 use crate::types::ledger::{Ledger, Run, millis, time_at};
 use crate::types::orders::Orders;
 use crate::{Error, ErrorKind, Held, JobHistory, LockGuard, LostCause, Moment, Request, Result, RunState};
+use futures_util::future::join;
 use std::fmt;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,6 +39,8 @@ struct OpenRun {
     error: Option<String>,
     /// `None` if the caller releases the lock.
     lock: Option<LockGuard>,
+    /// The note with the run's beginning, which saves the read before its end.
+    written: Option<Note>,
     /// The limit that the history has set.
     max_hold: Option<Duration>,
 }
@@ -104,11 +108,16 @@ impl JobGuard {
         let begin = || async {
             // A standby has read the orders before its wait, and must not take over a run that was paused and broken
             // since.
-            let orders = if call.rules.is_forced { Orders::default() } else { notes.try_read_orders().await? };
-            notes.try_change(|ledger| decide(ledger, &orders)).await
+            let orders =
+                async { if call.rules.is_forced { Ok(Orders::default()) } else { notes.try_read_orders().await } };
+            let (orders, runs) = Box::pin(join(orders, notes.try_read())).await;
+            let orders = orders?;
+            notes.try_change_from(Some(runs?), |ledger| decide(ledger, &orders)).await
         };
-        let decided = notes.store.retry(Stake::Nothing, until).run(begin).await;
-        let decided = decided.map_err(|error| notes.store.in_context(error, "begin", &notes.name));
+        let (decided, written) = match notes.store.retry(Stake::Nothing, until).run(begin).await {
+            Ok((decided, written)) => (Ok(decided), written),
+            Err(error) => (Err(notes.store.in_context(error, "begin", &notes.name)), None),
+        };
         let run = if let Ok(Decided::Begin(beginning)) = &decided { beginning.run.clone() } else { run.clone() };
         let mut open = Box::new(OpenRun {
             notes: notes.clone(),
@@ -117,6 +126,7 @@ impl JobGuard {
             began: None,
             error: None,
             lock,
+            written,
             max_hold: None,
         });
         let decided = match decided {
@@ -291,10 +301,12 @@ impl JobGuard {
         };
         let in_flight = is_success.then(|| store.before_close.token());
         let cleanup = open.lock.as_ref().map(|lock| store.cleanups.begin(lock.key()));
+        // A restored store repeats its versions, so after a loss, an old version could match a newer run's note.
+        let mut written = if lost.is_none() { open.written.take() } else { None };
         let end = async move {
             let _cleanup = cleanup;
             let JobNotes { store, name, .. } = open.notes.clone();
-            let recorded = store.retry(Stake::Hold, until).run(|| open.record()).await;
+            let recorded = store.retry(Stake::Hold, until).run(|| open.record(written.take())).await;
             let is_worth_recording =
                 open.run.has_started() && (state == RunState::Succeeded || store.clock.now() < lease_end);
             let later = match &recorded {
@@ -330,11 +342,11 @@ impl OpenRun {
     /// begins (rule N2).
     async fn record_later(mut self: Box<Self>, error: Error, lease_end: Moment, mut unrecorded: Unrecorded) {
         let store = self.notes.store.clone();
-        let mut recorded = store.retry(Stake::Background, lease_end).resume(error, || self.record()).await;
+        let mut recorded = store.retry(Stake::Background, lease_end).resume(error, || self.record(None)).await;
         self.release().await;
         if self.run.state == RunState::Succeeded {
             if let Err(error) = recorded {
-                recorded = store.retry(Stake::Background, Moment::MAX).resume(error, || self.record()).await;
+                recorded = store.retry(Stake::Background, Moment::MAX).resume(error, || self.record(None)).await;
             }
             if recorded.is_ok() {
                 tracing::info!(
@@ -347,8 +359,13 @@ impl OpenRun {
         }
     }
 
-    async fn record(&self) -> Result<()> {
-        let change = self.notes.try_change(|ledger| {
+    /// `written` has this run as its newest, so it always leads to a write, which fails if the note has changed since.
+    async fn record(&self, written: Option<Note>) -> Result<()> {
+        let first = match written {
+            Some(note) => Some(self.notes.runs_in(Some(note)).await?),
+            None => None,
+        };
+        let change = self.notes.try_change_from(first, |ledger| {
             // Also if the end is there already: only a confirmed write is in all replicas, and in both stores of a
             // move.
             if ledger.end(&self.run) {
@@ -362,7 +379,7 @@ impl OpenRun {
                 Ok(Decision::Leave(()))
             }
         });
-        change.await
+        change.await.map(drop)
     }
 
     /// The note says how the run went, so a failed release changes nothing for the caller.

@@ -21,6 +21,7 @@
 //! | `start` | gets the lock for one call |
 //! | `guard` | records the beginning and the end of one run |
 //! | `spawn`, `runner` | call a job whenever it is due |
+//! | `turns` | limits how many spawned jobs start at the same time |
 //! | `announce` | stores a replica's schedule as the job's plan |
 //! | `command`, `crontab` | what only `dlock run` or `dlock cron` needs |
 //! | `overlap` | records the result of a line that runs without its lock |
@@ -58,3 +59,4 @@ pub(crate) mod spawn;
 mod start;
 mod steer;
 mod timetable;
+mod turns;

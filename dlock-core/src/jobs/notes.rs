@@ -1,7 +1,7 @@
 //! [`JobNotes`]: reads and changes the notes of one job: its runs, its orders, and its archive.
 
 use super::recall::Recall;
-use crate::backend::{Note, NoteStore};
+use crate::backend::{Note, NoteStore, NoteSwap};
 use crate::client::store::Store;
 use crate::flow::limiter::Class;
 use crate::flow::retry::Stake;
@@ -32,6 +32,12 @@ pub(super) struct JobNotes {
 pub(super) enum Decision<T> {
     Write(T),
     Leave(T),
+}
+
+/// A note, and the runs that the client knows with it.
+pub(super) struct StoredRuns {
+    note: Option<Note>,
+    pub(super) ledger: Ledger,
 }
 
 pub(super) fn notes_of(store: &Store) -> Result<&dyn NoteStore> {
@@ -89,19 +95,23 @@ impl JobNotes {
         self.store.limited(self.class, &self.name, ask).await
     }
 
-    async fn try_read(&self) -> Result<(Option<Note>, Ledger)> {
-        let note = self.read_note(&self.name).await?;
+    /// Reads the runs once.
+    pub(super) async fn try_read(&self) -> Result<StoredRuns> {
+        self.runs_in(self.read_note(&self.name).await?).await
+    }
+
+    pub(super) async fn runs_in(&self, note: Option<Note>) -> Result<StoredRuns> {
         let mut ledger = Ledger::of(note.as_ref())?;
         self.store.jobs().complete(&self.name, &mut ledger);
         self.recall.complete(self.archive(&ledger), &mut ledger).await?;
-        Ok((note, ledger))
+        Ok(StoredRuns { note, ledger })
     }
 
     async fn read_ledger(self) -> Result<Ledger> {
         let calls = self.store.calls.clone();
         let read = calls.call(async move {
             let last_retry = self.in_op_timeout() - self.store.settings.op_timeout / 2;
-            Ok(self.store.retry(Stake::Nothing, last_retry).run(|| self.try_read()).await?.1)
+            Ok(self.store.retry(Stake::Nothing, last_retry).run(|| self.try_read()).await?.ledger)
         });
         read.await
     }
@@ -120,24 +130,39 @@ impl JobNotes {
 
     /// Reads the orders once.
     pub(super) async fn try_read_orders(&self) -> Result<Orders> {
-        Ok(self.of_orders()?.try_read().await?.1.orders.unwrap_or_default())
+        Ok(self.of_orders()?.try_read().await?.ledger.orders.unwrap_or_default())
     }
 
     /// Reads, decides and writes. If another client has written in between, it starts again at once. After a lost
     /// reply, the next `decide` may see its own change.
     pub(super) async fn try_change<T: Send>(
         &self,
-        mut decide: impl FnMut(&mut Ledger) -> Result<Decision<T>> + Send,
+        decide: impl FnMut(&mut Ledger) -> Result<Decision<T>> + Send,
     ) -> Result<T> {
+        Ok(self.try_change_from(None, decide).await?.0)
+    }
+
+    /// Like [`try_change`](Self::try_change), but `first` replaces the first read. Also returns the written note, if
+    /// its version is known.
+    pub(super) async fn try_change_from<T: Send>(
+        &self,
+        mut first: Option<StoredRuns>,
+        mut decide: impl FnMut(&mut Ledger) -> Result<Decision<T>> + Send,
+    ) -> Result<(T, Option<Note>)> {
         for _ in 0..QUICK_TRIES {
-            let (note, mut ledger) = self.try_read().await?;
+            let StoredRuns { note, mut ledger } = match first.take() {
+                Some(runs) => runs,
+                None => self.try_read().await?,
+            };
             let answer = match decide(&mut ledger)? {
-                Decision::Leave(answer) => return Ok(answer),
+                Decision::Leave(answer) => return Ok((answer, None)),
                 Decision::Write(answer) => answer,
             };
             self.recall.make_room(self.archive(&ledger), &ledger).await?;
-            if self.swap_note(&self.name, note.as_ref(), &ledger.into_text()).await? {
-                return Ok(answer);
+            let text = ledger.into_text();
+            let swap = notes_of(&self.store)?.swap_note_versioned(&self.name, note.as_ref(), &text);
+            if let NoteSwap::Written(version) = self.ask(Effect::Unknown, swap).await? {
+                return Ok((answer, version.map(|version| Note::new(text, version))));
             }
         }
         Err(Error::new(ErrorKind::Unavailable, "other clients kept changing the job's history"))

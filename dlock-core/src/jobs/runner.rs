@@ -7,12 +7,14 @@ use super::notes::JobNotes;
 use super::plan::Check;
 use super::rules::{Replica, Seen};
 use super::timetable::{State, Wait};
+use super::turns::Turn;
 use crate::api::spans;
 use crate::flow::retry::{Stake, Verdict};
 use crate::patterns::background::{Control, Ended, Work};
 use crate::time::backoff::jitter;
 use crate::types::ledger::{Millis, Occasion, millis_at, time_at};
 use crate::{Error, ErrorKind, Job, JobGuard, Moment, Result, RunState};
+use futures_util::FutureExt;
 use std::mem::{Discriminant, discriminant};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -120,8 +122,10 @@ impl Runner {
         let mut blocked_in = None;
         let stop = self.control.stop.clone();
         while !self.control.is_stopping() {
+            // The call comes second, because its period may end during the wait.
+            let Some(turn) = stop.run_until_cancelled(Box::pin(store.jobs().turns.wait(&store))).await else { break };
             let mut call = self.next_call()?;
-            let Some(tried) = stop.run_until_cancelled(Box::pin(self.try_begin(&mut call))).await else { break };
+            let Some(tried) = stop.run_until_cancelled(Box::pin(self.try_begin(&mut call, turn))).await else { break };
             let was_blocked_in = blocked_in.take();
             if tried.is_ok() {
                 retry.answered();
@@ -174,7 +178,7 @@ impl Runner {
     }
 
     /// Asks the timetable, and if the work is due or running, waits for the lock until the period ends.
-    async fn try_begin(&mut self, call: &mut JobCall) -> Result<Try> {
+    async fn try_begin(&mut self, call: &mut JobCall, mut turn: Option<Turn>) -> Result<Try> {
         let clock = &self.notes.store.clock;
         if self.check_plan_at.is_none() {
             self.job.announce(call.clone(), Check::AtStart).await?;
@@ -198,11 +202,20 @@ impl Runner {
         if let Some(ended) = call.end_in(&state) {
             return Ok(ended);
         }
+        if matches!(state, State::Running(_)) {
+            turn = None;
+        }
         if let Some(LineOptions { gate: Some(gate), .. }) = &self.line
             && let Some(period) = call.span()
             && let Some(open) = OpenTime::of(&state, period)
         {
-            let has_passed = clock.timeout_at(call.moment_at(millis_at(open.closes_at)), gate(open)).await.is_some();
+            let mut gate = gate(open);
+            let mut has_passed = (&mut gate).now_or_never().is_some();
+            if !has_passed {
+                // The line may be waiting for one that needs a turn.
+                turn = None;
+                has_passed = clock.timeout_at(call.moment_at(millis_at(open.closes_at)), gate).await.is_some();
+            }
             if !has_passed || clock.wall() >= open.closes_at {
                 return Ok(Try::Again);
             }
@@ -212,7 +225,7 @@ impl Runner {
             None => clock.now() + WAIT_FOR_ID,
         };
         let job = self.job.clone().wait().first_answer_by(Moment::MAX);
-        match job.take_while_polled(call, ledger, Some(time_up)).await? {
+        match job.take_in_turn(call, ledger, time_up, turn).await? {
             // The lock may have come from a broken run, which the next look notices.
             Try::Skipped(Skip::Paused(_)) => Ok(Try::Again),
             tried => Ok(tried),

@@ -1,18 +1,25 @@
 //! [`SharedJobs`]: what the jobs of one client tell each other.
 
+use super::turns::Turns;
 use crate::LockKey;
 use crate::client::store::Store;
-use crate::types::ledger::{Ledger, Run};
+use crate::types::ledger::{Ledger, Occasion, Run};
 use crate::types::mutex::locked;
 use std::collections::HashMap;
 use std::sync::Mutex;
 use tokio::sync::watch;
+
+/// The most jobs in [`SharedJobs::seen_done`].
+const MOST_SEEN: usize = 4_096;
 
 #[derive(Default)]
 pub(super) struct SharedJobs {
     /// The successes that the client is still trying to record.
     unrecorded: Mutex<HashMap<LockKey, Run>>,
     bells: Mutex<HashMap<LockKey, watch::Sender<u64>>>,
+    /// The period or id that a call has last found done. It only selects which notes the next call reads first.
+    seen_done: Mutex<HashMap<LockKey, Occasion>>,
+    pub(super) turns: Turns,
 }
 
 impl Store {
@@ -39,6 +46,18 @@ impl SharedJobs {
         if let Some(success) = locked(&self.unrecorded).get(name) {
             ledger.end(success);
         }
+    }
+
+    pub(super) fn remember_done(&self, name: &LockKey, occasion: &Occasion) {
+        let mut seen = locked(&self.seen_done);
+        if seen.len() >= MOST_SEEN && !seen.contains_key(name) {
+            seen.clear();
+        }
+        seen.insert(name.clone(), occasion.clone());
+    }
+
+    pub(super) fn has_seen_done(&self, name: &LockKey, occasion: &Occasion) -> bool {
+        locked(&self.seen_done).get(name) == Some(occasion)
     }
 
     /// The receiver changes at each [`wake`](Self::wake). Its value counts how often this client has forgotten the job.

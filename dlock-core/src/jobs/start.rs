@@ -2,11 +2,15 @@
 
 use super::call::{JobCall, Skip, Try};
 use super::job::Caller;
-use crate::client::watchdog::while_polled;
+use super::notes::JobNotes;
+use super::turns::{self, Turn};
+use crate::client::watchdog::{while_polled, while_polled_within};
 use crate::flow::retry::{Retry, Stake, Verdict};
 use crate::types::ledger::{Ledger, Run};
 use crate::types::orders::Orders;
 use crate::{Error, ErrorKind, Job, JobGuard, LockGuard, LockInfo, Moment, Result, backoff};
+use futures_util::future::{Either, maybe_done, select};
+use std::pin::pin;
 
 impl Job {
     /// When a call that waits must give up.
@@ -83,12 +87,30 @@ impl Job {
 
     /// Most callers find the work done. Under the lock, they would take each other for a running job.
     pub(super) async fn look(&self, call: &JobCall) -> Result<(Ledger, Orders)> {
-        let ledger = self.read_runs(call).await?;
+        self.locks.0.connect().await?;
+        self.lock.requested_ttl()?;
+        let JobNotes { store, name, .. } = &call.notes;
         let no_orders = Orders::default();
-        if call.rules.is_forced || call.timetable(&ledger, &no_orders).success(call.target()).is_some() {
+        if call.rules.is_forced {
+            return Ok((call.notes.read().await?, no_orders));
+        }
+        // Work that is done needs no orders, so a caller that keeps asking sends only one request.
+        let seems_done = call.occasion.as_ref().is_some_and(|occasion| store.jobs().has_seen_done(name, occasion));
+        let runs = pin!(call.notes.read());
+        let mut orders = pin!(maybe_done(call.notes.read_orders()));
+        let ledger = match seems_done {
+            true => runs.await?,
+            false => match select(runs, orders.as_mut()).await {
+                Either::Left((ledger, _)) => ledger?,
+                Either::Right(((), runs)) => runs.await?,
+            },
+        };
+        if call.timetable(&ledger, &no_orders).success(call.target()).is_some() {
+            call.occasion.iter().for_each(|occasion| store.jobs().remember_done(name, occasion));
             return Ok((ledger, no_orders));
         }
-        Ok((ledger, call.notes.read_orders().await?))
+        orders.as_mut().await;
+        Ok((ledger, orders.take_output().expect("the read has ended")?))
     }
 
     pub(super) async fn read_runs(&self, call: &JobCall) -> Result<Ledger> {
@@ -98,13 +120,9 @@ impl Job {
     }
 
     /// Takes the lock, and decides again under it.
-    pub(super) async fn take_while_polled(
-        &self,
-        call: &JobCall,
-        ledger: Ledger,
-        time_up: Option<Moment>,
-    ) -> Result<Try> {
-        let begun = while_polled(&call.notes.store, self.clone().take(call.clone(), ledger, time_up)).await;
+    async fn take_while_polled(&self, call: &JobCall, ledger: Ledger, time_up: Option<Moment>) -> Result<Try> {
+        let take = self.clone().take(call.clone(), ledger, time_up, None);
+        let begun = while_polled(&call.notes.store, take).await;
         if begun.is_none() {
             tracing::warn!(
                 key = %call.notes.name,
@@ -114,10 +132,37 @@ impl Job {
         begun.unwrap_or(Ok(Try::Again))
     }
 
-    /// `ledger` was read just before.
-    async fn take(mut self, call: JobCall, ledger: Ledger, time_up: Option<Moment>) -> Result<Try> {
+    /// Like [`take_while_polled`](Self::take_while_polled), for the task of a spawned job. Only a busy or blocked
+    /// runtime leaves that task waiting, and a new attempt would add to the load. So the task has a TTL to go on.
+    pub(super) async fn take_in_turn(
+        self,
+        call: &JobCall,
+        ledger: Ledger,
+        time_up: Moment,
+        turn: Option<Turn>,
+    ) -> Result<Try> {
+        let patience = self.lock.requested_ttl()?;
+        let take = self.take(call.clone(), ledger, Some(time_up), turn);
+        let begun = while_polled_within(&call.notes.store, patience, Box::pin(take)).await;
+        if begun.is_none() {
+            tracing::warn!(
+                key = %call.notes.name,
+                "the job starts later, because its tokio runtime was busy or blocked for longer than the TTL"
+            );
+        }
+        begun.unwrap_or(Ok(Try::Again))
+    }
+
+    /// `ledger` was read just before. The turn ends when the run has begun, or has to wait for another holder.
+    async fn take(
+        mut self,
+        call: JobCall,
+        ledger: Ledger,
+        time_up: Option<Moment>,
+        mut turn: Option<Turn>,
+    ) -> Result<Try> {
         self.lock.0.wait_at_most = time_up.map(|time_up| time_up.since(self.locks.clock().now()));
-        let lock = match self.acquire().await {
+        let lock = match self.acquire(&mut turn).await {
             Ok(lock) => lock,
             Err(error) if self.waits => return Err(error),
             Err(error) => {
@@ -154,12 +199,12 @@ impl Job {
         begin.holding(&store.cleanups, &key).await?.unless_lost()
     }
 
-    async fn acquire(&self) -> Result<LockGuard> {
+    async fn acquire(&self, turn: &mut Option<Turn>) -> Result<LockGuard> {
         match &self.caller {
             Caller::Command { outer } if self.waits && !outer.is_empty() => {
                 Ok(self.locks.all([&self.lock]).inside(outer.clone()).acquire().await?.into_guards().remove(0))
             }
-            _ => self.lock.acquire().await,
+            _ => turns::acquire(&self.locks.0.store, self.lock.acquire(), turn).await,
         }
     }
 

@@ -1,6 +1,6 @@
 //! [`OffsetBackend`]: adds the URL parameter `token_offset` to every fencing token of a store.
 
-use crate::backend::{Note, NoteStore, Parked};
+use crate::backend::{Note, NoteStore, NoteSwap, Parked};
 use crate::types::refusals::Refusals;
 use crate::{
     Attempt, Capabilities, Clock, Deadline, Diagnosis, Error, ErrorKind, FencingToken, HolderId, Lease, LockBackend,
@@ -188,6 +188,10 @@ impl NoteStore for OffsetBackend {
 
     async fn swap_note(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<bool> {
         self.inner_notes()?.swap_note(name, expected, text).await
+    }
+
+    async fn swap_note_versioned(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<NoteSwap> {
+        self.inner_notes()?.swap_note_versioned(name, expected, text).await
     }
 
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {

@@ -8,6 +8,7 @@ mod bursts;
 #[cfg(feature = "metrics")]
 mod counters;
 mod crowds;
+mod distant;
 mod encodings;
 mod fake_store;
 mod faults;
@@ -27,6 +28,7 @@ mod refusals;
 mod runtimes;
 mod stopwatch;
 mod unpolled;
+mod width;
 
 use dlock_test_kit::{events, seeds};
 
