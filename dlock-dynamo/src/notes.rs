@@ -6,7 +6,7 @@ use crate::store::DynamoStore;
 use async_trait::async_trait;
 use aws_sdk_dynamodb::types::AttributeValue;
 use dlock_core::backend::record::Record;
-use dlock_core::backend::{Note, NoteStore, random_id};
+use dlock_core::backend::{Note, NoteStore, NoteSwap, random_id};
 use dlock_core::{LockKey, Result};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
@@ -26,10 +26,16 @@ impl NoteStore for DynamoStore {
     }
 
     async fn swap_note(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<bool> {
+        Ok(self.swap_note_versioned(name, expected, text).await?.is_written())
+    }
+
+    async fn swap_note_versioned(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<NoteSwap> {
         let mut item = to_item(&LockKey::new(format!("{name}{NOTE_MARK}"))?, random_id(), &Record::default());
         item.insert(NOTE.to_owned(), AttributeValue::S(text.to_owned()));
         let expected = expected.map(|note| (AttributeValue::S(note.version.clone()), 0));
-        self.put(|| item.clone(), expected, self.default_answer_by()).await?.into_met(&self.inner.settings.table)
+        let put = self.put(|| item.clone(), expected, self.default_answer_by()).await?;
+        let version = crate::item::text(&item, VERSION).ok().map(str::to_owned);
+        Ok(NoteSwap::new(put.into_met(&self.inner.settings.table)?, version))
     }
 
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {

@@ -91,7 +91,7 @@ async fn job_with_a_full_history_has_the_documented_price() {
         log.len()
     );
     assert!((4_097..=5_120).contains(&note));
-    assert_eq!((writes, reads), (12, 8));
+    assert_eq!((writes, reads), (12, 6));
 }
 
 #[tokio::test(flavor = "multi_thread")]

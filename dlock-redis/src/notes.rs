@@ -4,7 +4,7 @@ use crate::connection::Connection;
 use crate::listing::Lister;
 use crate::protocol::call::{Call, Operation};
 use async_trait::async_trait;
-use dlock_core::backend::{Note, NoteStore};
+use dlock_core::backend::{Note, NoteStore, NoteSwap};
 use dlock_core::{Effect, Error, ErrorKind, LockKey, Moment, Result};
 use futures_core::stream::BoxStream;
 use redis::Value;
@@ -29,6 +29,10 @@ impl NoteStore for Notes {
         let expected = expected.map(|note| format!("{MARK}{}", note.text)).unwrap_or_default();
         let operation = Operation::SwapNote { expected, value: format!("{MARK}{text}") };
         Ok(call(&self.connection, name, operation).await? != Value::Nil)
+    }
+
+    async fn swap_note_versioned(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<NoteSwap> {
+        Ok(NoteSwap::new(self.swap_note(name, expected, text).await?, Some(String::new())))
     }
 
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {

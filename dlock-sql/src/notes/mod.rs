@@ -9,7 +9,7 @@ use crate::statements::reply::Row;
 use crate::statements::{Arg, NOTE_MARK};
 use async_trait::async_trait;
 use dlock_core::__private::{Batcher, Batching};
-use dlock_core::backend::{Note, NoteStore, random_id};
+use dlock_core::backend::{Note, NoteStore, NoteSwap, random_id};
 use dlock_core::{Clock, Effect, Error, ErrorKind, LockKey, Moment, Result};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -55,14 +55,22 @@ impl<DB: Dialect> NoteStore for Notes<DB> {
     }
 
     async fn swap_note(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<bool> {
+        Ok(self.swap_note_versioned(name, expected, text).await?.is_written())
+    }
+
+    async fn swap_note_versioned(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<NoteSwap> {
         // No row has a version that is no number.
-        let Ok(expected) = expected.map(|note| note.version.parse::<i64>()).transpose() else { return Ok(false) };
+        let Ok(expected) = expected.map(|note| note.version.parse::<i64>()).transpose() else {
+            return Ok(NoteSwap::Conflict);
+        };
         let write = Write { row: self.row(name), expected, next: random_id().cast_signed(), text: text.to_owned() };
         let batcher = if expected.is_some() { &self.updates } else { &self.inserts };
-        match batcher.send(write.clone(), Batching::Welcome).await? {
-            Some(is_written) => Ok(is_written),
-            None => write.alone(&self.table).await,
-        }
+        let version = write.next.to_string();
+        let is_written = match batcher.send(write.clone(), Batching::Welcome).await? {
+            Some(is_written) => is_written,
+            None => write.alone(&self.table).await?,
+        };
+        Ok(NoteSwap::new(is_written, Some(version)))
     }
 
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {
