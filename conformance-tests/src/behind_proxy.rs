@@ -7,7 +7,7 @@ use dlock_core::backend::record::{
     Change, ClockReading, GrantPause, Inboxes, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome,
     WaiterNotifier,
 };
-use dlock_core::backend::{Capabilities, Note, NoteStore};
+use dlock_core::backend::{Capabilities, Note, NoteStore, NoteSwap};
 use dlock_core::{Clock, Diagnosis, Error, ErrorKind, HolderId, LockKey, Moment, Result, Ttl};
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
@@ -271,6 +271,15 @@ impl NoteStore for BehindProxy {
         let call = move |store: AnyRecordStore, _| {
             let (name, expected, text) = sent.clone();
             async move { notes_of(&store).swap_note(&name, expected.as_ref(), &text).await }.boxed()
+        };
+        self.send(name.as_str(), self.op_timeout, call).await
+    }
+
+    async fn swap_note_versioned(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<NoteSwap> {
+        let sent = (name.clone(), expected.cloned(), text.to_owned());
+        let call = move |store: AnyRecordStore, _| {
+            let (name, expected, text) = sent.clone();
+            async move { notes_of(&store).swap_note_versioned(&name, expected.as_ref(), &text).await }.boxed()
         };
         self.send(name.as_str(), self.op_timeout, call).await
     }
