@@ -19,6 +19,8 @@ from ._native import Bell, Call
 
 # Python runs signal handlers only between two slices.
 _SLICE_MILLIS = 50
+# Other threads handle no signals. They wake only for an exception from another thread, such as a worker's time limit.
+_THREAD_SLICE_MILLIS = 2_000
 _IDLE_MILLIS = 3_600_000
 
 
@@ -130,8 +132,11 @@ def wait(call: Call, *, in_background: bool = False) -> Json:
             # The timer shows gevent that the greenlet is not blocked for ever.
             _wait_in_greenlet(call, dispatcher, timer=None if in_background else 1)
         else:
-            while not call.block(_IDLE_MILLIS if in_background else _SLICE_MILLIS):
-                pass
+            # Most calls end within the first slice.
+            millis = _IDLE_MILLIS if in_background else _SLICE_MILLIS
+            while not call.block(millis):
+                if not in_background and threading.get_ident() != threading.main_thread().ident:
+                    millis = _THREAD_SLICE_MILLIS
         return _result(call)
     finally:
         call.cancel()
