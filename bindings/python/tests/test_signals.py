@@ -1,7 +1,9 @@
 import signal
+import threading
 
 import pytest
 
+from dlocks import _waiting
 from support import eventually, finish, is_unused
 
 
@@ -125,3 +127,47 @@ def test_interrupted_job_is_not_done(locks, python):
     assert process.wait() == -signal.SIGINT
     assert [run.state for run in locks.job("k").history().runs] == ["cancelled"]
     assert is_unused(locks, "k")
+
+
+def test_only_the_main_thread_wakes_for_signals() -> None:
+    class SlowCall:
+        def __init__(self) -> None:
+            self.slices: list[int] = []
+
+        def block(self, millis: int) -> bool:
+            self.slices.append(millis)
+            return len(self.slices) == 3
+
+        def result(self) -> str:
+            return "null"
+
+        def cancel(self) -> None:
+            pass
+
+    on_main, on_thread = SlowCall(), SlowCall()
+    _waiting.wait(on_main)
+    thread = threading.Thread(target=_waiting.wait, args=[on_thread])
+    thread.start()
+    thread.join()
+    assert (on_main.slices, on_thread.slices) == ([50, 50, 50], [50, 2_000, 2_000])
+
+
+def test_exception_from_another_thread_ends_a_wait(python) -> None:
+    finish(
+        python("""
+        stopped = threading.Event()
+        def wait():
+            try:
+                locks.lock("k").acquire()
+            except InterruptedError:
+                stopped.set()
+        with dlocks.connect(os.environ["DLOCK_URL"]) as other, other.lock("k"):
+            thread = threading.Thread(target=wait)
+            thread.start()
+            eventually(lambda: other.inspect("k").waiters)
+            time.sleep(0.2)
+            ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread.ident), ctypes.py_object(InterruptedError))
+            assert stopped.wait(30)
+            eventually(lambda: not other.inspect("k").waiters)
+    """)
+    )
