@@ -37,6 +37,8 @@ pub(crate) struct LockOptions {
     pub(crate) waits_if_busy: bool,
     /// See [`Terms::first_answer_by`].
     pub(crate) first_answer_by: Moment,
+    /// See [`Terms::is_spawned`].
+    pub(crate) is_spawned: bool,
 }
 
 /// A lock whose settings have been checked.
@@ -87,6 +89,7 @@ impl LockOptions {
             is_bulk: false,
             waits_if_busy: false,
             first_answer_by: Moment::MIN,
+            is_spawned: false,
         }
     }
 
@@ -121,8 +124,8 @@ impl LockOptions {
     /// The client must be connected.
     pub(crate) fn check(&self) -> Result<CheckedLock> {
         let queue = self.client.queue(self.queue_settings()?)?;
-        let Self { max_hold, is_bulk, first_answer_by, .. } = *self;
-        Ok(CheckedLock { queue, terms: Terms { label: self.label(), max_hold, is_bulk, first_answer_by } })
+        let Self { max_hold, is_bulk, first_answer_by, is_spawned, .. } = *self;
+        Ok(CheckedLock { queue, terms: Terms { label: self.label(), max_hold, is_bulk, first_answer_by, is_spawned } })
     }
 
     /// Returns the key and the settings to send to the store.
