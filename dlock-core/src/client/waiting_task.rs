@@ -2,7 +2,7 @@
 
 use super::claim::Claim;
 use super::machine::{Action, TaskId, Wanted};
-use super::queue::{LocalQueue, Terms};
+use super::queue::{ClaimSender, LocalQueue, Terms};
 use super::runtime::{runtime_is_gone, runtime_is_stalled};
 use crate::{Error, Moment, Result};
 use std::pin::Pin;
@@ -18,7 +18,7 @@ impl LocalQueue {
         let (entered, actions, _in_flight) = self.step(|machine, now| {
             self.store.check_open()?;
             machine.pause_until(self.store.paused_until(now));
-            let task = machine.arrive(sender, terms, has_limit, now);
+            let task = machine.arrive(ClaimSender { sender, is_spawned: terms.is_spawned }, terms, has_limit, now);
             Ok::<_, Error>((task, now, machine.waits_for_runtime()))
         });
         for action in actions {

@@ -135,12 +135,13 @@ impl Job {
     /// Like [`take_while_polled`](Self::take_while_polled), for the task of a spawned job. Only a busy or blocked
     /// runtime leaves that task waiting, and a new attempt would add to the load. So the task has a TTL to go on.
     pub(super) async fn take_in_turn(
-        self,
+        mut self,
         call: &JobCall,
         ledger: Ledger,
         time_up: Moment,
         turn: Option<Turn>,
     ) -> Result<Try> {
+        self.lock.0.is_spawned = true;
         let patience = self.lock.requested_ttl()?;
         let take = self.take(call.clone(), ledger, Some(time_up), turn);
         let begun = while_polled_within(&call.notes.store, patience, Box::pin(take)).await;

@@ -223,6 +223,39 @@ async fn standbys_do_not_keep_other_jobs_from_starting() {
     assert_eq!(started.load(Ordering::Relaxed), 601);
 }
 
+/// The job's task is on a runtime of its own, which stands still while the client gets the lock.
+#[test]
+fn spawned_job_has_a_ttl_to_receive_a_free_lock() {
+    let runtime = || tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    let [of_client, of_job] = [runtime(), runtime()];
+    let pass = |runtime: &tokio::runtime::Runtime, time| runtime.block_on(async { sleep(time).await });
+    for (seconds, stays_held) in [(2, true), (40, false)] {
+        let (memory, distant) = store();
+        let other = of_client.block_on(async { client(&memory) });
+        let locks = of_client.block_on(distant.served_client());
+        events::take();
+        let (_jobs, started) = of_job.block_on(async { spawn(&locks, keys(1)) });
+        let is_held = || of_client.block_on(other.inspect("k/0")).unwrap().is_held();
+        while !is_held() {
+            pass(&of_job, ROUND_TRIP);
+            pass(&of_client, ROUND_TRIP * 2);
+        }
+        for _ in 0..seconds {
+            memory.clock().advance(SECOND);
+            pass(&of_client, ROUND_TRIP * 2);
+        }
+        assert_eq!((is_held(), started.load(Ordering::Relaxed)), (stays_held, 0));
+        for _ in 0..20 {
+            pass(&of_job, ROUND_TRIP);
+            pass(&of_client, ROUND_TRIP);
+        }
+        assert_eq!(started.load(Ordering::Relaxed), 1);
+        let warnings = events::warnings();
+        assert_eq!(warnings.is_empty(), stays_held, "{warnings:?}");
+        assert!(warnings.iter().all(|warning| warning.contains("busy or blocked")), "{warnings:?}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn spawned_job_keeps_its_attempt_on_a_busy_runtime() {
     let (memory, distant) = store();

@@ -177,7 +177,7 @@ impl World {
         let earlier_token = self.started_tokens.last().copied().unwrap_or_default();
         let task = self.tasks.len();
         self.tasks.push(Task { client, id: 0, earlier_token, time_up, answer_by, stage: Stage::Waiting });
-        let terms = Terms { label: "".into(), max_hold: None, is_bulk: false, first_answer_by };
+        let terms = Terms { label: "".into(), max_hold: None, is_bulk: false, first_answer_by, is_spawned: false };
         self.tasks[task].id = self.handle(client, |machine, now| machine.arrive(task, &terms, limit.is_some(), now));
     }
 
