@@ -5,7 +5,7 @@ use crate::error::from_zk;
 use crate::folders::{create_root, latest_children};
 use crate::names::folder;
 use async_trait::async_trait;
-use dlock_core::backend::{Note, NoteStore, NoteSwap};
+use dlock_core::backend::{Note, NoteStore};
 use dlock_core::{LockKey, Result};
 use futures_core::stream::BoxStream;
 use futures_util::future::join;
@@ -67,23 +67,19 @@ impl NoteStore for Notes {
     }
 
     async fn swap_note(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<bool> {
-        Ok(self.swap_note_versioned(name, expected, text).await?.is_written())
-    }
-
-    async fn swap_note_versioned(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<NoteSwap> {
-        let Ok(version) = expected.map(|note| note.version.parse()).transpose() else { return Ok(NoteSwap::Conflict) };
+        let Ok(version) = expected.map(|note| note.version.parse()).transpose() else { return Ok(false) };
         let client = self.0.spare().await?;
         let path = self.path(name);
         let options = self.0.settings.options(CreateMode::Persistent);
         loop {
             let written = match version {
-                Some(version) => client.set_data(&path, text.as_bytes(), Some(version)).await,
-                None => client.create(&path, text.as_bytes(), &options).await.map(|(stat, _)| stat),
+                Some(version) => client.set_data(&path, text.as_bytes(), Some(version)).await.map(drop),
+                None => client.create(&path, text.as_bytes(), &options).await.map(drop),
             };
             match written {
-                Ok(stat) => return Ok(NoteSwap::Written(Some(stat.version.to_string()))),
+                Ok(()) => return Ok(true),
                 Err(Zk::NoNode) if version.is_none() => create_root(&client, &self.0.settings).await?,
-                Err(Zk::NoNode | Zk::NodeExists | Zk::BadVersion) => return Ok(NoteSwap::Conflict),
+                Err(Zk::NoNode | Zk::NodeExists | Zk::BadVersion) => return Ok(false),
                 Err(error) => return Err(from_zk(error)),
             }
         }

@@ -40,6 +40,9 @@ pub trait NoteStore: Send + Sync {
     /// Like [`swap_note`](Self::swap_note), and also returns the note's new version if the backend knows it. That saves
     /// one read in each run of a job. The default knows the version only if `expected` has an empty one.
     ///
+    /// dlock may expect this version hours later. So return none that another text can get, as a counter can after the
+    /// store was restored from a backup.
+    ///
     /// # Errors
     /// The same errors as `swap_note`.
     async fn swap_note_versioned(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<NoteSwap> {

@@ -301,8 +301,7 @@ impl JobGuard {
         };
         let in_flight = is_success.then(|| store.before_close.token());
         let cleanup = open.lock.as_ref().map(|lock| store.cleanups.begin(lock.key()));
-        // A restored store repeats its versions, so after a loss, an old version could match a newer run's note.
-        let mut written = if lost.is_none() { open.written.take() } else { None };
+        let mut written = open.written.take();
         let end = async move {
             let _cleanup = cleanup;
             let JobNotes { store, name, .. } = open.notes.clone();
