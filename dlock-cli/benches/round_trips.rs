@@ -6,7 +6,6 @@
 
 use dlock_fixtures::{Relay, Store};
 use dlocks::blocking::{Locks, connect};
-use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -44,14 +43,7 @@ fn hand_over(holder: &Locks, waiter: &Locks) -> Duration {
     next.join().unwrap() - released
 }
 
-fn command(url: &str) -> Duration {
-    let mut run = Command::new(env!("CARGO_BIN_EXE_dlock"));
-    let (output, time) = timed(|| run.args(["--url", url, "run", "k", "--", "true"]).output().unwrap());
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    time
-}
-
-fn measure(store: &Store) -> [String; 6] {
+fn measure(store: &Store) -> [String; 5] {
     let (server, url) = store.start();
     // This creates the table, so that the measured clients need not look for it.
     connect(&url).unwrap().close().unwrap();
@@ -70,7 +62,6 @@ fn measure(store: &Store) -> [String; 6] {
         median(|round| pair(&clients[round % 2], "shared", Duration::ZERO)),
         median(|round| pair(one, &format!("quiet-{round}"), SILENCE)),
         median(|round| if round % 2 == 0 { hand_over(one, other) } else { hand_over(other, one) }),
-        median(|_| command(&url)),
     ]
 }
 
@@ -78,10 +69,9 @@ fn main() -> Result<(), String> {
     let names = std::env::args().skip(1).filter(|name| !name.starts_with('-'));
     let named = names.map(|name| Store::named(&name)).collect::<Result<Vec<_>, _>>()?;
     println!(
-        "| store | one key in a loop | a new key | used last by another client | after silence | idle in a hand-over \
-         | `dlock run` |"
+        "| store | one key in a loop | a new key | used last by another client | after silence | idle in a hand-over |"
     );
-    println!("|---|---:|---:|---:|---:|---:|---:|");
+    println!("|---|---:|---:|---:|---:|---:|");
     for store in if named.is_empty() { Store::each().collect() } else { named } {
         println!("| {} | {} |", store.name, measure(store).join(" | "));
     }

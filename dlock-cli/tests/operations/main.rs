@@ -39,6 +39,8 @@ mod schedules;
 mod shell;
 mod steering;
 mod stuck;
+#[cfg(feature = "full")]
+mod width;
 
 use std::process::{Command, Output, Stdio};
 

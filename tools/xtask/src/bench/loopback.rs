@@ -12,7 +12,7 @@ use std::process::Command;
 const ON_DISK: [&str; 5] = ["etcd", "zookeeper", "postgres", "mariadb", "mongodb"];
 
 /// Returns the row of a store in the table of test servers, unless the store has no server.
-fn row(store: &str) -> Option<&'static Store> {
+pub(super) fn row(store: &str) -> Option<&'static Store> {
     let (_, feature) = STORES.iter().find(|(name, _)| *name == store)?;
     let name = if store == "redis" { "redis-volatile" } else { store };
     Store::named(name).or_else(|_| Store::named(feature)).ok()

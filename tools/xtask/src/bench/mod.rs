@@ -83,6 +83,9 @@ pub(crate) struct Bench {
     /// Ask for 100 permits at once, and let three replicas spawn 250 jobs on PostgreSQL
     #[arg(long, group = "kind", conflicts_with = "rounds")]
     bursts: bool,
+    /// Measure how the round trips, the requests and the CPU time of each feature grow with its size
+    #[arg(long, group = "kind", conflicts_with_all = ["rounds", "line", "program"])]
+    width: bool,
     /// Measure only dlock
     #[arg(long, group = "line")]
     alone: bool,
@@ -117,11 +120,26 @@ pub(crate) fn bench(options: &Bench) -> TaskResult {
     let folder = root().join("target/bench");
     std::fs::create_dir_all(&folder).map_err(at(&folder))?;
     let Bench { loopback, quick, only, against, .. } = options;
-    if *loopback || *quick || !only.is_empty() || against.is_some() {
+    if options.width {
+        width(options)
+    } else if *loopback || *quick || !only.is_empty() || against.is_some() {
         loopback::bench(options, &folder)
     } else {
         network::bench(options, &folder)
     }
+}
+
+/// Runs the command's benchmark `width`, which starts its own servers.
+fn width(options: &Bench) -> TaskResult {
+    let named: Vec<&str> = options.stores.iter().map(String::as_str).collect();
+    let stores = if named.is_empty() { MAIN_STORES } else { &named };
+    let rows =
+        stores.iter().map(|store| loopback::row(store).ok_or(format!("--width needs a server; {store} has none")));
+    let rows = rows.collect::<Result<Vec<_>, _>>()?;
+    let programs = rows.iter().flat_map(|row| row.programs).copied();
+    provide_all(&programs.chain(["protoc", "libfaketimeMT.so.1"]).collect::<Vec<_>>())?;
+    let mut bench = cargo(&["bench", "--locked", "-p", "dlock-cli", "--features", "full", "--bench", "width", "--"]);
+    run(bench.args(rows.iter().map(|row| row.name)).envs(AWS_VARIABLES))
 }
 
 /// Builds the comparison of a checkout, and returns the path of the program.

@@ -1,0 +1,244 @@
+//! [`LOADS`]: the features whose cost may grow with a number of locks or jobs.
+
+use super::relay::{Cost, Relay};
+use dlock_fixtures::{PATIENT, Store, TestServer, needed, wait_until, with_parameters};
+use dlocks::{JobOutcome, LockGuard, Locks};
+use futures_util::future::{join_all, try_join_all};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+use tokio::runtime::Runtime;
+use tokio::sync::Semaphore;
+
+pub(crate) const STORES: [&str; 5] = ["redis-volatile", "etcd", "zk", "dynamo", "postgres"];
+const LIMIT: Duration = Duration::from_secs(120);
+
+/// The name, the small size, and the function that prepares the store and measures.
+pub(crate) type Load = (&'static str, usize, fn(&World, usize) -> Cost);
+
+pub(crate) const LOADS: &[Load] = &[
+    ("async-any", 2, any),
+    ("async-all", 10, all),
+    ("async-permits", 1, permits),
+    ("async-spawn", 5, spawn),
+    ("async-run", 1, run),
+    ("blocking-list", 10, list),
+    ("blocking-close", 100, close),
+    ("python-any", 2, |world, size| world.python(size - 1, &format!("assert locks.any(keys({size})).acquire()"))),
+    ("python-list", 10, |world, size| world.python(size, &format!("assert len(list(locks.list('k/'))) == {size}"))),
+    ("command-run", 1, run_command),
+    ("command-ls", 10, ls),
+    ("command-jobs", 2, jobs),
+    ("command-cron", 5, cron),
+    ("command-move", 3, switch),
+];
+
+/// An empty store.
+pub(crate) struct World {
+    runtime: Runtime,
+    relay: Relay,
+    store: &'static Store,
+    /// Leads directly to the server.
+    near: String,
+    /// Leads through the relay.
+    far: String,
+    _server: Box<dyn TestServer>,
+}
+
+impl World {
+    pub(crate) fn new(store: &str, round_trip: Duration) -> Self {
+        let store = Store::named(store).unwrap();
+        let (server, url) = store.start();
+        let near = with_parameters(&url, PATIENT);
+        // This creates the table, so that the measured clients need not look for it.
+        dlocks::blocking::connect(&near).unwrap().close().unwrap();
+        let relay = Relay::new(round_trip);
+        let far = relay.url(&near, server.port()).replace("create=true", "create=false");
+        Self { runtime: Runtime::new().unwrap(), relay, store, near, far, _server: server }
+    }
+
+    /// A client that has its connections and its session.
+    fn client(&self, url: &str) -> Locks {
+        self.runtime.block_on(async {
+            let locks = dlocks::connect(url).await.unwrap();
+            locks.lock("first").run(async |_| ()).await.unwrap();
+            locks.job("first").history().await.unwrap();
+            locks
+        })
+    }
+
+    /// Another client holds these locks.
+    fn hold(&self, count: usize) -> Vec<LockGuard> {
+        let locks = self.client(&self.near);
+        self.each(count, |key| locks.lock(key).acquire())
+    }
+
+    fn each<T, F: Future<Output = dlocks::Result<T>>>(&self, count: usize, call: impl Fn(String) -> F) -> Vec<T> {
+        self.runtime.block_on(stream::iter(keys(count)).map(call).buffer_unordered(64).try_collect()).unwrap()
+    }
+
+    fn measure(&self, load: impl Future) -> Cost {
+        self.relay.measure(|| drop(self.runtime.block_on(load)))
+    }
+
+    fn command(&self, arguments: &[&str], lines: usize) -> Cost {
+        self.relay.measure(|| assert_eq!(output(dlock(&self.far).args(arguments)).lines().count(), lines))
+    }
+
+    fn python(&self, held: usize, code: &str) -> Cost {
+        let _guards = self.hold(held);
+        let start =
+            "import dlocks, sys\nlocks = dlocks.connect(sys.argv[1])\nkeys = lambda n: [f'k/{i}' for i in range(n)]";
+        self.relay
+            .measure(|| drop(output(Command::new("python3").args(["-c", &format!("{start}\n{code}"), &self.far]))))
+    }
+}
+
+fn keys(count: usize) -> impl Iterator<Item = String> {
+    (0..count).map(|number| format!("k/{number}"))
+}
+
+fn dlock(url: &str) -> Command {
+    let mut command = Command::new(std::env::var("DLOCK").unwrap_or_else(|_| env!("CARGO_BIN_EXE_dlock").to_owned()));
+    command.env("DLOCK_URL", url).env_remove("DLOCK_URL_FILE").stdin(Stdio::null());
+    command
+}
+
+fn output(command: &mut Command) -> String {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// Only the last lock is free.
+fn any(world: &World, size: usize) -> Cost {
+    let _guards = world.hold(size - 1);
+    let any = world.client(&world.far).any(keys(size));
+    world.measure(async {
+        any.acquire().await.inspect(|guard| assert_eq!(guard.name(), format!("k/{}", size - 1))).unwrap()
+    })
+}
+
+fn all(world: &World, size: usize) -> Cost {
+    let all = world.client(&world.far).all(keys(size));
+    world.measure(async { all.acquire().await.unwrap().release().await.unwrap() })
+}
+
+fn permits(world: &World, size: usize) -> Cost {
+    let lock = world.client(&world.far).lock("k").permits(size.try_into().unwrap());
+    world.measure(async { try_join_all((0..size).map(|_| lock.acquire())).await.unwrap() })
+}
+
+/// All jobs are due.
+fn spawn(world: &World, size: usize) -> Cost {
+    let locks = world.client(&world.far);
+    let started = Arc::new(Semaphore::new(0));
+    let spawn = |key| {
+        let started = started.clone();
+        let work = move |_| {
+            started.add_permits(1);
+            std::future::ready(dlocks::Result::<()>::Ok(()))
+        };
+        locks.job(key).once_for("id").spawn(work).unwrap()
+    };
+    world.measure(async {
+        let jobs: Vec<_> = keys(size).map(spawn).collect();
+        tokio::time::timeout(LIMIT, started.acquire_many(size.try_into().unwrap())).await.unwrap().unwrap().forget();
+        join_all(jobs.iter().map(dlocks::SpawnedJob::stop)).await
+    })
+}
+
+/// A run that follows this many others. They also open the connections, and prepare the statements.
+fn run(world: &World, size: usize) -> Cost {
+    let locks = world.client(&world.far);
+    let run = async |id| {
+        let outcome = locks.job("k").once_for(id).run(async |_| dlocks::Result::<()>::Ok(())).await.unwrap();
+        assert!(matches!(outcome, JobOutcome::Ran(())));
+    };
+    keys(size).for_each(|id| world.runtime.block_on(run(id)));
+    world.measure(run("last".to_owned()))
+}
+
+fn list(world: &World, size: usize) -> Cost {
+    let _guards = world.hold(size);
+    let locks = dlocks::blocking::connect(&world.far).unwrap();
+    world.relay.measure(|| assert_eq!(locks.list("k/").map(Result::unwrap).count(), size))
+}
+
+fn close(world: &World, size: usize) -> Cost {
+    // No renewal should fall into the measurement. ZooKeeper's servers have a limit of their own.
+    let url = with_parameters(&world.far, if world.store.name == "zk" { "" } else { "ttl=1h" });
+    let locks = dlocks::blocking::connect(&url).unwrap();
+    let keys: Vec<_> = keys(size).collect();
+    let _guards: Vec<_> = keys.chunks(1_000).map(|keys| locks.all(keys).acquire().unwrap()).collect();
+    world.relay.measure(|| locks.close().unwrap())
+}
+
+fn run_command(world: &World, size: usize) -> Cost {
+    let keys: Vec<_> = keys(size).collect();
+    let mut arguments = if size == 1 { vec!["run"] } else { vec!["run", "--all"] };
+    arguments.extend(keys.iter().map(String::as_str).chain(["--", "true"]));
+    // The first run also loads the scripts of Redis, and creates the keys.
+    output(dlock(&world.near).args(&arguments));
+    world.command(&arguments, 0)
+}
+
+fn ls(world: &World, size: usize) -> Cost {
+    let _guards = world.hold(size);
+    world.command(&["ls", "--json", "k/"], size)
+}
+
+/// All jobs are running.
+fn jobs(world: &World, size: usize) -> Cost {
+    let locks = world.client(&world.near);
+    let _runs = world.each(size, |key| locks.job(key).begin());
+    world.command(&["jobs", "--json"], size)
+}
+
+struct Replica(Child);
+
+impl Drop for Replica {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// One line was due an hour ago, while no replica was running.
+fn cron(world: &World, size: usize) -> Cost {
+    let folder = tempfile::tempdir().unwrap();
+    let [crontab, ran] = ["crontab", "ran"].map(|name| folder.path().join(name));
+    let minutes = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() / 60 - 60;
+    let late = format!("{} {} * * * touch {}\n", minutes % 60, minutes / 60 % 24, ran.display());
+    let others: String = (1..size).map(|line| format!("0 0 29 2 * echo {line}\n")).collect();
+    std::fs::write(&crontab, late + &others).unwrap();
+    let start = |dlock: &mut Command| {
+        dlock.args(["--prefix", "p", "cron"]).arg(&crontab).env("TZ", "UTC");
+        Replica(dlock.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
+    };
+    let mut earlier = dlock(&world.near);
+    earlier.env("LD_PRELOAD", needed("libfaketimeMT.so.1")).env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
+    let replica = start(earlier.env("FAKETIME", "-7200"));
+    let known = || output(dlock(&world.near).args(["--prefix", "p", "jobs", "--json"])).lines().count();
+    wait_until("all jobs are known", LIMIT, || known() == size);
+    drop(replica);
+    world.relay.measure(|| {
+        let _replica = start(&mut dlock(&world.far));
+        wait_until("the late line runs", LIMIT, || ran.exists());
+    })
+}
+
+/// The new store is of the same kind.
+fn switch(world: &World, size: usize) -> Cost {
+    let locks = world.client(&world.near);
+    world.each(size, |key| locks.job(key).once_for("id").run(async |_| dlocks::Result::<()>::Ok(())));
+    let (server, url) = world.store.start();
+    let new = world.relay.url(&with_parameters(&url, PATIENT), server.port());
+    let steps = output(dlock(&world.far).args(["move", "--json", &world.far, &new]));
+    let steps: serde_json::Value = serde_json::from_str(&steps).unwrap();
+    let [old, new] = ["old", "new"].map(|step| steps[step].as_str().unwrap());
+    let cost = world.relay.measure(|| drop(output(dlock(old).args(["move", "--switch", old, new]))));
+    assert_eq!(output(dlock(new).args(["jobs", "--json"])).lines().count(), size);
+    cost
+}

@@ -1,0 +1,39 @@
+//! Counts the round trips of wide calls on real servers. A busy machine spreads a burst over more round trips, so the
+//! short level has these counts on simulated time instead, in the tests of dlock-core.
+
+#[path = "../../benches/width/loads.rs"]
+mod loads;
+#[path = "../../benches/width/relay.rs"]
+mod relay;
+
+use loads::{LOADS, STORES, World};
+use std::time::Duration;
+
+/// An unoptimized client of DynamoDB needs about this long to send a full window of requests.
+const ROUND_TRIP: Duration = Duration::from_millis(200);
+
+#[test]
+#[ignore = "full: starts 30 servers, and needs a machine that is not overloaded"]
+fn independent_requests_go_out_together() {
+    let limits = [
+        ("async-any", 64, 25),
+        ("command-jobs", 200, 45),
+        ("command-ls", 1_000, 70),
+        ("command-cron", 500, 150),
+        ("command-move", 300, 150),
+    ];
+    let mut excesses = Vec::new();
+    for store in STORES {
+        for (name, size, limit) in limits {
+            let (.., load) = LOADS.iter().find(|(other, ..)| *other == name).unwrap();
+            let round_trips = load(&World::new(store, ROUND_TRIP), size).round_trips;
+            println!("{name} on {store}: {round_trips} round trips");
+            // SQL reads each lock with a statement of its own, so its small pool sets the pace.
+            let limit = if (name, store) == ("command-jobs", "postgres") { 70 } else { limit };
+            if round_trips > limit {
+                excesses.push((name, store, round_trips));
+            }
+        }
+    }
+    assert!(excesses.is_empty(), "{excesses:?}");
+}
