@@ -54,7 +54,7 @@ impl<V: PartialEq + fmt::Debug + Send + Sync + 'static> Version for V {
 }
 
 impl AnyVersion {
-    fn new(version: impl PartialEq + fmt::Debug + Send + Sync + 'static) -> Self {
+    pub(crate) fn new(version: impl PartialEq + fmt::Debug + Send + Sync + 'static) -> Self {
         Self(Arc::new(version))
     }
 
@@ -69,7 +69,7 @@ impl AnyVersion {
         let numbers = |number: i128| {
             let others = [number / 10, number % 10, number % 100, number * 10, number + 1, number - 1, number + 256];
             let wrapped = [16, 31, 32].map(|bits| number + (1 << bits));
-            others.into_iter().chain(wrapped).filter(move |other| *other != number && *other > 0)
+            others.into_iter().chain(wrapped).chain([number.abs()]).filter(move |other| ![number, 0].contains(other))
         };
         let version = (*self.0).as_any();
         if let Some(number) = version.downcast_ref::<u64>() {

@@ -87,3 +87,18 @@ async fn versions_are_compared_exactly(context: CaseContext) {
     }
     release(&lease).await;
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::any_store::AnyVersion;
+
+    #[test]
+    fn integer_of_any_sign_has_similar_versions() {
+        for number in [i64::MIN, -7_302_118_554_120_931_007, -1, 0, 1, i64::MAX] {
+            let version = AnyVersion::new(number);
+            let similar = version.similar();
+            assert!(similar.len() >= 4 && !similar.contains(&version), "{number}: {similar:?}");
+        }
+        assert!(AnyVersion::new(-24_i64).similar().contains(&AnyVersion::new(24_i64)));
+    }
+}
