@@ -35,6 +35,8 @@ pub(crate) enum Flag {
     First,
     /// The case writes data that does not expire, such as notes. A check of a live store runs it only on request.
     Lasting,
+    /// The case connects the first clients of a run, so it gets no capabilities, and can have no requirements.
+    Opening,
 }
 
 /// What a case requires of the backend or the harness.
@@ -175,6 +177,10 @@ impl Case {
         self.flags.contains(&Flag::Lasting)
     }
 
+    pub(crate) fn opens_the_run(&self) -> bool {
+        self.flags.contains(&Flag::Opening)
+    }
+
     pub(crate) fn starts_first(&self) -> bool {
         self.flags.contains(&Flag::First)
     }
@@ -211,6 +217,7 @@ pub fn cases() -> Vec<Case> {
         crate::cases::harness::CASES,
         crate::cases::basics::CASES,
         crate::cases::first_causes::CASES,
+        crate::cases::first_start::CASES,
         crate::cases::record_store::CASES,
         crate::cases::clock_readings::CASES,
         crate::cases::other_writes::CASES,
@@ -260,6 +267,7 @@ pub fn cases() -> Vec<Case> {
         crate::cases::answers::CASES,
         crate::cases::late_requests::CASES,
         crate::cases::outages::CASES,
+        crate::cases::subscriptions::CASES,
         crate::cases::recovery::CASES,
         crate::cases::refusals::CASES,
         crate::cases::processes::CASES,

@@ -36,6 +36,15 @@ pub(crate) struct CaseContext {
     /// Whether a proxy that does not know the protocol finds the keys in the requests. All cases of a run share the
     /// answer.
     shows_keys: Arc<OnceCell<bool>>,
+    depth: Depth,
+}
+
+/// How much a case with very many locks may ask of a slow store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Depth {
+    /// The case stays short, because the run is quick, or because the store is in use.
+    Brief,
+    Full,
 }
 
 impl CaseContext {
@@ -44,8 +53,13 @@ impl CaseContext {
         capabilities: Capabilities,
         prefix: &str,
         shows_keys: Arc<OnceCell<bool>>,
+        depth: Depth,
     ) -> Self {
-        Self { harness, capabilities, prefix: prefix.into(), shows_keys }
+        Self { harness, capabilities, prefix: prefix.into(), shows_keys, depth }
+    }
+
+    pub(crate) fn with_capabilities(&self, capabilities: Capabilities) -> Self {
+        Self { capabilities, ..self.clone() }
     }
 
     /// Returns a context whose keys differ from those of a context with another suffix.
@@ -195,6 +209,15 @@ impl CaseContext {
     pub(crate) async fn warm_up(&self, client: &Client) {
         let lease = acquire_again(client, &self.request("once")).await;
         retry("release", async || lease.release(now() + PATIENCE).await).await;
+    }
+
+    /// How long a case may keep acquiring leases. Afterwards, it must have the time to check and release them before
+    /// the first one expires.
+    pub(crate) fn time_for_many_leases(&self) -> Duration {
+        match self.depth {
+            Depth::Brief => Duration::from_millis(1_200),
+            Depth::Full => crate::execution::limit().min(self.ttl(300_000)) / 4,
+        }
     }
 
     pub(crate) fn hand_over_limit(&self) -> Duration {

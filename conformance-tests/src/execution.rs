@@ -1,6 +1,6 @@
 //! [`Execution`]: runs cases, each with its own runtime and a time limit.
 
-use crate::context::{CaseContext, answered};
+use crate::context::{CaseContext, Depth, answered};
 use crate::delay::failed_in;
 use crate::explanation;
 use crate::failure::Failure;
@@ -42,6 +42,7 @@ pub(crate) struct Execution {
     /// After this has fired, no case is repeated.
     stop: Cancel,
     fails_fast: bool,
+    depth: Depth,
     /// The rank of the most basic failure, if the run fails fast. Cases with a later rank end, or don't begin.
     last_needed: watch::Sender<Rank>,
     measure: fn(&mut dyn FnMut()) -> Starvation,
@@ -84,6 +85,7 @@ impl Execution {
             shows_keys: Arc::default(),
             stop,
             fails_fast: false,
+            depth: if is_set("DLOCK_CONFORMANCE_QUICK") { Depth::Brief } else { Depth::Full },
             last_needed: watch::Sender::new(Rank::LAST),
             measure: Starvation::during,
         }
@@ -91,6 +93,10 @@ impl Execution {
 
     pub(crate) fn failing_fast(self, fails_fast: bool) -> Self {
         Self { fails_fast, ..self }
+    }
+
+    pub(crate) fn at_depth(self, depth: Depth) -> Self {
+        Self { depth, ..self }
     }
 
     /// Connects a client, and returns its capabilities.
@@ -171,13 +177,15 @@ impl Execution {
             let prefix = format!("{}{:03x}", self.prefix, self.started.fetch_add(1, Ordering::Relaxed));
             let shows_keys = self.shows_keys.clone();
             let mut last_needed = self.last_needed.subscribe();
+            let depth = self.depth;
             let own_rank = rank(case.name);
             ended = on_own_thread(limit, notes.clone(), async move || {
                 let run = async {
-                    let capabilities = connect(&harness).await.capabilities();
+                    let capabilities =
+                        if case.opens_the_run() { Capabilities::BASE } else { connect(&harness).await.capabilities() };
                     let missing = case.missing(&capabilities, &*harness);
                     if missing.is_none() {
-                        (case.run)(CaseContext::new(harness, capabilities, &prefix, shows_keys)).await;
+                        (case.run)(CaseContext::new(harness, capabilities, &prefix, shows_keys, depth)).await;
                     }
                     missing
                 };

@@ -73,9 +73,14 @@ impl Fault {
 
 /// Connects the suite to a backend. Only [`Harness::client`] is required. If a harness implements optional methods,
 /// [`Harness::faults`] must list them, except for those that have no [`Fault`].
+///
+/// Several cases run at the same time, so the suite calls the methods concurrently.
 #[async_trait]
 pub trait Harness: Debug + Send + Sync + 'static {
     /// Connects a new client with its own connection or session.
+    ///
+    /// A run begins with eight calls at once. If the backend can create its own tables, start with a store that lacks
+    /// them, so that the suite checks that code too.
     ///
     /// # Errors
     /// Fails if the client can't connect.
@@ -283,6 +288,9 @@ pub trait Harness: Debug + Send + Sync + 'static {
 
     /// Connects a client that uses the password `password` to a server that accepts only the password `right`. The
     /// suite does not check whether this client can acquire locks.
+    ///
+    /// The suite makes several calls concurrently, each with another value of `right`. So start a server or create a
+    /// user for each call, and don't change the password of the server that the other cases use.
     ///
     /// # Errors
     /// [`ErrorKind::Unauthorized`] if the two passwords differ.

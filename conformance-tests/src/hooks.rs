@@ -74,6 +74,11 @@ impl CaseContext {
         self.harness.impossible_faults().contains(&fault)
     }
 
+    /// Whether the store can only have clients in this process.
+    pub(crate) fn is_in_one_process(&self) -> bool {
+        self.rules_out(Fault::Processes)
+    }
+
     /// Whether the requirements of one part of a case are met. See [`Optional::or_leave_out`].
     pub(crate) fn can_check(&self, check: &str, requirements: &[Requirement]) -> bool {
         let met = match Requirement::first_missing(requirements, &self.capabilities, &*self.harness) {

@@ -67,6 +67,8 @@ const FURTHER: &[&str] = &[
     "purge::scan_returns_unused_records_with_a_clock_reading",
     "purge",
     "auth",
+    "basics::first_clients_set_the_store_up_together",
+    "processes::release_notifies_a_waiter_in_another_process",
     "races",
     "outages::renewal_and_release_keep_their_own_time_limit",
     "outages",

@@ -1,5 +1,6 @@
 //! [`check`]: runs the suite and returns the results as data.
 
+use crate::context::Depth;
 use crate::execution::Execution;
 use crate::failure::DELAY;
 use crate::schedule::{self, Turn};
@@ -112,7 +113,7 @@ pub fn check_until(
 ) -> Report {
     let cases: Vec<_> = cases().into_iter().filter(|case| case.name.contains(filter)).collect();
     let at_once = harness.cases_at_once().clamp(1, AT_ONCE);
-    let execution = Execution::new(harness, stop.clone());
+    let execution = Execution::new(harness, stop.clone()).at_depth(Depth::Brief);
     let mut order = cases.clone();
     schedule::sort(&mut order);
     let next = Mutex::new(order.iter());

@@ -108,11 +108,15 @@ impl Level {
     }
 
     fn leaves_out(&self, case: &Case, capabilities: &Capabilities) -> Option<&'static str> {
-        let is_in = |names: &[String]| names.iter().any(|name| is_named(case, name));
-        if self.is_quick && (case.is_slow() && !is_in(&self.wanted_if_slow) || case.waits_long(capabilities)) {
+        let is_wanted_if_slow = self.wanted_if_slow.iter().any(|name| is_named(case, name));
+        if self.is_quick && (case.is_slow() && !is_wanted_if_slow || case.waits_long(capabilities)) {
             return Some("the case is slow, and DLOCK_CONFORMANCE_QUICK is set");
         }
-        (!self.wanted.is_empty() && !is_in(&self.wanted)).then_some("DLOCK_CONFORMANCE_GROUPS lacks the case")
+        (!self.is_wanted(case)).then_some("DLOCK_CONFORMANCE_GROUPS lacks the case")
+    }
+
+    fn is_wanted(&self, case: &Case) -> bool {
+        self.wanted.is_empty() || self.wanted.iter().any(|name| is_named(case, name))
     }
 }
 
@@ -126,9 +130,12 @@ fn trials(
     skipped: &Arc<Mutex<Ignored>>,
 ) -> Result<Vec<Trial>, String> {
     let execution = Arc::new(Execution::new(harness.clone(), Cancel::new()).failing_fast(fails_fast));
-    let capabilities = execution.capabilities()?;
     let level = Level::read()?;
     let mut cases = cases();
+    // Any other client would set the store up, so this case runs now, and its test only reports the result.
+    let opening = cases.iter().find(|case| case.opens_the_run() && level.is_wanted(case) && will_run(case, arguments));
+    let mut opened = opening.map(|case| execution.test(case, None));
+    let capabilities = execution.capabilities()?;
     schedule::sort(&mut cases);
     let trials = cases.into_iter().map(|case| {
         let left_out = level.leaves_out(&case, &capabilities).map(|why| (Gap::OtherLevel, why.to_owned()));
@@ -136,11 +143,12 @@ fn trials(
         let execution = execution.clone();
         let tested = tested.clone();
         let incomplete = skipped.clone();
+        let opened = if case.opens_the_run() { opened.take() } else { None };
         let trial = Trial::ignorable_test(case.name, move || {
             if execution.is_needless(&case) {
                 return Ok(Completion::ignored());
             }
-            let (ended, reasons) = execution.test(&case, Some(Turn::wait(&case)));
+            let (ended, reasons) = opened.unwrap_or_else(|| execution.test(&case, Some(Turn::wait(&case))));
             locked(&incomplete).extend(reasons.map(|reasons| (case.name, reasons)));
             let outcome = ended.outcome.clone();
             tested.lock().unwrap_or_else(PoisonError::into_inner).cases.push(ended);
@@ -158,6 +166,11 @@ fn trials(
         }
     });
     Ok(trials.collect())
+}
+
+fn will_run(case: &Case, arguments: &Arguments) -> bool {
+    let trial = Trial::test(case.name, || Ok(()));
+    !arguments.list && !arguments.is_filtered_out(&trial) && !arguments.is_ignored(&trial)
 }
 
 /// Marks a test as ignored. `skipped` gets the reason, unless the arguments run the test anyway or filter it out.

@@ -36,6 +36,7 @@ const BUSY: &[&str] = &[
     "races::delayed_call_does_not_affect_the_next_holder",
     "races::one_of_two_competing_requests_succeeds",
     "ranges",
+    "record_store::batches_in_opposite_orders_do_not_deadlock",
     "record_store::bulk_calls_accept_their_largest_size",
     "record_store::each_call_agrees_with_a_model",
     "record_store::full_batch_reports_the_outcome_of_each_change",

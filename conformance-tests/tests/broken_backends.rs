@@ -67,7 +67,8 @@ fn shown_stores() -> Vec<String> {
 }
 
 /// If this variable is set, the program runs the whole suite on the harness that the value names: a [`Flaw`], `remote`
-/// for the correct store on a TCP server, `queues` for the correct `SessionStore`, or one of the [`misleading_runs`].
+/// for the correct store on a TCP server, `subscribed` for that store with notifications, `queues` for the correct
+/// `SessionStore`, or one of the [`misleading_runs`].
 /// After a flaw or `remote`, the ending `-without-queue` selects waiters that poll.
 const RUN: &str = "DLOCK_BROKEN_RUN";
 const WITHOUT_QUEUE: &str = "without-queue";
@@ -111,6 +112,7 @@ fn misleading_runs() -> Vec<String> {
         ("WaiterKeepsOneOfTenConnections", "usual cause: Each wait occupies a connection"),
         ("SilentConnectionKept", "usual cause: The client keeps a connection that has gone silent"),
         ("WatchesBeginLate", "Fix this first: sessions::watch_sees_a_deletion_since_the_read"),
+        ("TableCreatedAfterACheck", "the first clients race to set the store up"),
     ];
     let is_clear = |(harness, cause): &(&str, &str)| {
         let (groups, limit) = match *harness {
@@ -118,6 +120,7 @@ fn misleading_runs() -> Vec<String> {
             "AdoptionNeverInDoubt" => ("parking::failed_call_ends_in_time_and_is_in_doubt", "200"),
             "FailedTrySetsTheTtl" => ("basics, lease", "200"),
             "TokenConstant" => ("tokens", "200"),
+            "TableCreatedAfterACheck" => ("harness, basics::first_clients_set_the_store_up_together", "200"),
             "SilentConnectionKept" => ("lost_replies::unanswered_try_succeeds_or_frees_the_lock", "200"),
             "WaiterKeepsOneOfTenConnections" | "WatchesBeginLate" => (AROUND_THE_CROWD, "200"),
             _ => ("", "9"),
@@ -207,11 +210,15 @@ fn unreadable_output() -> Vec<String> {
 }
 
 fn main() -> ExitCode {
+    if let Some(remote) = Remote::of_worker() {
+        return run("remote", || Ok(remote));
+    }
     match std::env::var(RUN).as_deref() {
         Ok("hangs" | "unknown-group") => return run("broken", || Ok(Broken::new(Some(Flaw::TryHangs), false, None))),
         Ok("cannot-connect") => return run("broken", || Ok(CannotConnect)),
         Ok("wrong-argument") => return run::<CannotConnect>("broken", || panic!("the harness was made")),
         Ok("no-server") => return run::<CannotConnect>("broken", || Err("install the server".to_owned())),
+        Ok("subscribed") => return run("subscribed", || Ok(Remote::new(None).with_subscriptions(true))),
         Ok("queues") => return run("queues", || Ok(Queues::new(None))),
         Ok(name) => {
             let (name, waiters) = match name.strip_suffix(&format!("-{WITHOUT_QUEUE}")) {

@@ -16,7 +16,6 @@ use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use std::collections::BTreeSet;
 use std::future::ready;
 use std::sync::Arc;
-use std::time::Duration;
 
 declare! {
     extremes:
@@ -28,15 +27,15 @@ declare! {
     lock_with_any_key_and_label_is_handed_over [];
 }
 
-/// Acquires up to `most` leases, with `at_once` requests in flight. Stops after 1.2 s if it has 25, so that the case
-/// stays short on a slow store.
+/// Acquires up to `most` leases, with `at_once` requests in flight. Stops early if it has 25, and its time is over.
 async fn acquire_many(
+    context: &CaseContext,
     client: &Client,
     most: usize,
     at_once: usize,
     request: impl Fn(usize) -> Request,
 ) -> Vec<(LockKey, Arc<dyn Lease>)> {
-    let end = now() + Duration::from_millis(1_200);
+    let end = now() + context.time_for_many_leases();
     let requests = stream::iter(0..most).take_while(|number| ready(*number < 25 || now() < end)).map(request);
     let acquire = async |request: Request| (request.key().clone(), acquire_now(client, &request).await);
     requests.map(acquire).buffered(at_once).collect().await
@@ -64,7 +63,7 @@ async fn list_shows_a_thousand_locks(context: CaseContext) {
         };
         request.with_label("y".repeat(Request::MAX_LABEL_BYTES))
     };
-    let held = acquire_many(&one, MOST, 16, request).await;
+    let held = acquire_many(&context, &one, MOST, 16, request).await;
     expect_keys(list(&two, context.prefix()).await.into_iter().map(|info| info.key).collect(), &held, "list");
     // The following checks would take too long on a slow store.
     if held.len() == MOST {
@@ -149,7 +148,7 @@ async fn hundreds_of_readers_keep_a_writer_out(context: CaseContext) {
     const READERS: usize = 300;
     let [one, two] = context.clients().await;
     let key = context.key("a");
-    let mut readers = acquire_many(&one, READERS, 1, |_| context.request("a").with_mode(Mode::Shared)).await;
+    let mut readers = acquire_many(&context, &one, READERS, 1, |_| context.request("a").with_mode(Mode::Shared)).await;
     if readers.len() < READERS {
         cut_short("a lock with 300 readers");
     }

@@ -1,16 +1,22 @@
 //! The cases of the group `record_store` for the writes that a store may offer besides `swap`. Each must be as atomic
 //! as `swap`.
 
-use super::row::{Row, read, store};
+use super::row::{LIMIT, Row, read, store, swap};
 use crate::any_store::{AnyRecordStore, AnyVersion};
 use crate::case::declare;
-use crate::context::{CaseContext, OrFail};
+use crate::context::{CaseContext, OrFail, answered, now};
+use crate::delay::fail_with;
+use crate::unchecked::does_not_apply;
+use dlock_core::LockKey;
 use dlock_core::backend::record::{Change, Record, SwapOutcome};
 use futures_util::future::join_all;
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 declare! {
     record_store:
     one_of_many_batches_succeeds [Can(RecordStore)];
+    batches_in_opposite_orders_do_not_deadlock [Can(RecordStore)];
 }
 
 const WRITERS: usize = 6;
@@ -64,4 +70,62 @@ async fn one_of_many_batches_succeeds(context: CaseContext) {
             (row.record, row.version) = (record, version);
         }
     }
+}
+
+async fn batches_in_opposite_orders_do_not_deadlock(context: CaseContext) {
+    /// The longer a batch takes, the more likely it overlaps with another one.
+    const MOST_KEYS: usize = 100;
+    /// A slow store plays only these rounds, which create the records and change them.
+    const FEWEST_ROUNDS: usize = 2;
+    const MOST_ROUNDS: usize = 40;
+    let Row { store: first, record, .. } = Row::new(&context, "a").await;
+    let can_create = first.max_bulk_size() > 1;
+    let size = if can_create { first.max_bulk_size() } else { first.max_batch_size() }.min(MOST_KEYS);
+    if size < 2 {
+        does_not_apply("no batches");
+    }
+    let keys_of = |round: usize| (0..size).map(move |number| format!("r{round}-{number:03}"));
+    let mut versions = BTreeMap::new();
+    if !can_create {
+        for key in keys_of(0).map(|key| context.key(&key)) {
+            versions.insert(key.clone(), swap(&first, &key, None, &record).await);
+        }
+    }
+    let stores = join_all((0..4).map(|_| store(&context))).await;
+    let end = now() + Duration::from_millis(1_500);
+    for round in (0..MOST_ROUNDS).take_while(|round| *round < FEWEST_ROUNDS || now() < end) {
+        // A batch that creates records waits for other transactions too, and often has a statement of its own.
+        if can_create && round % 3 == 0 {
+            versions = keys_of(round).map(|key| (context.key(&key), None)).collect();
+        }
+        let change = |(key, expected): (&LockKey, &Option<AnyVersion>)| Change {
+            key: key.clone(),
+            expected: expected.clone(),
+            next: record.clone(),
+            granted: Vec::new(),
+            answer_by: now() + LIMIT,
+        };
+        let changes: Vec<_> = versions.iter().map(change).collect();
+        let reversed: Vec<_> = changes.iter().rev().cloned().collect();
+        let batches = stores.iter().zip([&changes, &reversed].into_iter().cycle());
+        let mut written = BTreeMap::new();
+        for (key, version) in join_all(batches.map(|(store, batch)| write_batch(store, batch))).await.concat() {
+            assert!(!written.contains_key(&key), "two holders: two batches that expected the same version wrote {key}");
+            written.insert(key, version);
+        }
+        versions.extend(written);
+    }
+}
+
+/// Returns the keys that the batch has written, with their new versions.
+async fn write_batch(store: &AnyRecordStore, changes: &[Change<AnyVersion>]) -> Vec<(LockKey, Option<AnyVersion>)> {
+    let outcomes = answered("swap_many", || store.swap_many(changes)).await.unwrap_or_else(|error| {
+        let failure = format!("one failed with {:?}: {}", error.kind(), error.chain());
+        fail_with(format!("calls of swap_many with the same keys in opposite orders deadlock: {failure}"), &error)
+    });
+    let written = changes.iter().zip(outcomes).filter_map(|(change, outcome)| match outcome {
+        SwapOutcome::Written { version, .. } => Some((change.key.clone(), version)),
+        SwapOutcome::Conflict(_) | SwapOutcome::Throttled(_) => None,
+    });
+    written.collect()
 }

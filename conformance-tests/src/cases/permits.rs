@@ -52,13 +52,13 @@ async fn permits_that_are_freed_together_go_to_as_many_waiters(context: CaseCont
     }
 }
 
-/// The limit does not fit into a byte. A slow store gets fewer holders.
+/// The limit does not fit into a byte. A slow store may get fewer holders.
 async fn large_limit_has_room_for_all_its_holders(context: CaseContext) {
     const LIMIT: u32 = 260;
     const FEWEST: usize = 35;
     let client = context.client().await;
     let request = || context.request("a").with_mode(permit(LIMIT));
-    let end = now() + Duration::from_millis(1_500);
+    let end = now() + context.time_for_many_leases();
     let mut leases = Vec::new();
     while leases.len() < FEWEST || leases.len() < LIMIT as usize && now() < end {
         leases.push(acquire_now(&client, &request()).await);

@@ -1,14 +1,20 @@
 //! Cases in which several processes use the same store.
 
+use super::subscriptions::{Sleeper, TRIES};
 use crate::case::declare;
-use crate::context::{CaseContext, joined};
+use crate::context::{CaseContext, OrFail, acquire_now, answered, joined, now, release};
 #[cfg(unix)]
-use crate::context::{PATIENCE, expect_held, expect_holders, release, wait_for, within};
+use crate::context::{PATIENCE, expect_held, expect_holders, wait_for, within};
+use crate::delay::{check_until, late};
 use crate::worker;
 #[cfg(unix)]
 use crate::worker::hold::HoldingProcess;
+use crate::worker::peer::Peer;
 #[cfg(unix)]
 use dlock_core::Clock;
+use dlock_core::backend::Attempt;
+use futures_util::future::join_all;
+use std::path::Path;
 #[cfg(unix)]
 use std::time::Duration;
 
@@ -19,6 +25,8 @@ declare! {
     paused_holder_notices_the_loss_of_its_lock [Can(Processes)];
     #[cfg(target_os = "linux")]
     wall_clock_of_a_client_does_not_matter [Can(Processes), Crash] => RefuseHeld;
+    time_zone_and_locale_of_a_client_do_not_matter [Can(Processes)];
+    release_notifies_a_waiter_in_another_process [Can(Processes), Event];
 }
 
 async fn one_process_holds_the_lock_at_a_time(context: CaseContext) {
@@ -69,7 +77,7 @@ const LIBFAKETIME: [&str; 3] = [
 
 #[cfg(target_os = "linux")]
 async fn wall_clock_of_a_client_does_not_matter(context: CaseContext) {
-    let library = LIBFAKETIME.into_iter().find(|path| std::path::Path::new(path).exists());
+    let library = LIBFAKETIME.into_iter().find(|path| Path::new(path).exists());
     let Some(library) = library else {
         crate::unchecked::stop("this case needs libfaketime; get it by: apt-get install faketime");
     };
@@ -81,7 +89,57 @@ async fn wall_clock_of_a_client_does_not_matter(context: CaseContext) {
     expect_held(&client, &context.request("a")).await;
     drop(holder);
     let crashes = context.client().await;
-    drop(crate::context::acquire_now(&crashes, &context.short_request("b")).await);
+    drop(acquire_now(&crashes, &context.short_request("b")).await);
     context.harness.crash(crashes).await;
     drop(other_process(&context, &slow, "b", context.ttl(60_000)).await);
+}
+
+/// Returns the value of `TZ` for a zone. Without the zone's file, only its POSIX rule has an effect.
+fn zone(name: &'static str, rule: &'static str) -> &'static str {
+    if Path::new("/usr/share/zoneinfo").join(name).exists() { name } else { rule }
+}
+
+async fn time_zone_and_locale_of_a_client_do_not_matter(context: CaseContext) {
+    // Wherever this process runs, one of the zones is at least twelve hours away.
+    let west = [("TZ", zone("Pacific/Pago_Pago", "SST11"))];
+    let east = [("TZ", zone("Pacific/Kiritimati", "LINT-14"))];
+    // Turkish has a decimal comma, and its own rules for upper and lower case.
+    let turkish = [("LC_ALL", "tr_TR.UTF-8"), ("LANG", "tr_TR.UTF-8")];
+    let settings = [("time zone", &west[..]), ("time zone", &east[..]), ("locale", &turkish[..])];
+    let client = context.client().await;
+    join_all(settings.into_iter().enumerate().map(async |(number, (setting, variables))| {
+        let context = context.with_suffix(&format!("{number}-"));
+        let (name, value) = variables[0];
+        let mistake = format!("two holders, because the backend depends on the {setting} of the client's process");
+        let mut peer = Peer::start(&context, variables).await;
+        let request = context.request("THEIRS");
+        // Neither lease is renewed.
+        let end = now() + request.ttl().get().mul_f64(0.9);
+        let lease = acquire_now(&client, &context.request("MINE")).await;
+        let is_taken = peer.try_acquire("MINE").await;
+        check_until(end, !is_taken, &format!("{mistake}: a process with {name}={value} took a held lock"));
+        assert!(peer.try_acquire("THEIRS").await, "a process with {name}={value} did not get a free lock");
+        let attempt = answered("try_acquire", || client.try_acquire(&request)).or_fail("try_acquire").await;
+        let is_taken = matches!(attempt, Attempt::Acquired(_));
+        check_until(end, !is_taken, &format!("{mistake}: the lock of a process with {name}={value} was taken"));
+        peer.release_all().await;
+        release(&lease).await;
+    }))
+    .await;
+}
+
+/// A backend may wake the waiters of its own process directly. Then no other case needs a notification.
+async fn release_notifies_a_waiter_in_another_process(context: CaseContext) {
+    let client = context.client().await;
+    let mut peer = Peer::start(&context, &[]).await;
+    for attempt in 0..TRIES {
+        let key = format!("{attempt}-");
+        assert!(peer.try_acquire(&key).await, "another process did not get a free lock");
+        let sleeper = Sleeper::start(&client, context.request(&key)).await;
+        peer.release_all().await;
+        if sleeper.wakes_in_time().await {
+            return;
+        }
+    }
+    late("a release sends no notification to a waiter in another process".to_owned());
 }

@@ -8,9 +8,10 @@ use crate::Fault;
 use crate::any_store::AnyVersion;
 use crate::case::{Requirement, declare};
 use crate::context::{CaseContext, Must, NOTICED, OrFail, acquire_now, in_time, joined, now, release, sleep};
+use crate::unchecked::does_not_apply;
 use dlock_core::HolderId;
 use dlock_core::backend::record::{Change, Entry, Record, SwapOutcome, Waiter};
-use futures_util::TryStreamExt;
+use futures_util::{FutureExt, TryStreamExt};
 use tokio::task::JoinSet;
 
 declare! {
@@ -24,6 +25,7 @@ declare! {
     batch_writes_each_record_only_once [Can(RecordStore)];
     full_batch_reports_the_outcome_of_each_change [Can(RecordStore)];
     conflict_returns_the_current_record [Can(RecordStore)];
+    clients_have_their_own_notifiers [Can(RecordStore), Event];
     waiter_is_woken_by_a_grant_at_any_time [Can(RecordStore), Event];
     records_of_any_size_are_kept [Can(RecordStore)] => Call;
     scan_returns_all_large_records Alone Slow [Can(RecordStore)];
@@ -263,6 +265,27 @@ async fn records_of_any_size_are_kept(context: CaseContext) {
     assert_eq!(found[0].1.record, row.record, "scan found another record (left)");
     row.record.holders.truncate(1);
     row.change().await;
+}
+
+/// dlock itself wakes the waiters of the notifier whose client has granted the lock. So with a shared notifier, the
+/// hand-overs of all other cases need no notification.
+async fn clients_have_their_own_notifiers(context: CaseContext) {
+    let one = store(&context).await;
+    let two = store(&context).await;
+    if one.read_clock().is_some() || context.is_in_one_process() {
+        does_not_apply("the store is on this machine");
+    }
+    let is_heard = |_| {
+        let id = HolderId::random();
+        let subscription = two.notifier().subscribe(id.clone());
+        one.notifier().notify(&id);
+        subscription.notified().now_or_never().is_some()
+    };
+    // A client may wake all its waiters at any moment, but not in each round.
+    assert!(
+        !(0..100).all(is_heard),
+        "two clients share one WaiterNotifier, which hides whether swap notifies the waiters of other processes"
+    );
 }
 
 /// The case acts as the waiter, so that it can choose when to call `wait_for_change`.

@@ -19,7 +19,9 @@ pub(crate) const SHOW_REMAINING: &str =
 
 /// Reports that a case has stopped acquiring locks to save time, and so has not reached what `check` names.
 pub(crate) fn cut_short(check: &str) {
-    not_checked(format!("{check}; it needs a faster server or a machine that is less busy"));
+    not_checked(format!(
+        "{check}; it needs a faster server, or a run of the whole suite without DLOCK_CONFORMANCE_QUICK"
+    ));
 }
 
 pub(crate) fn permit(limit: u32) -> Mode {

@@ -97,7 +97,8 @@ impl Drop for Forwarder {
 }
 
 impl Forwarder {
-    /// Forwards a client's connection until one side closes it or the number of cuts is no longer `cuts`.
+    /// Forwards a client's connection until one side closes it, a case resets it, or the number of cuts is no longer
+    /// `cuts`.
     pub(super) async fn carry(
         link: Arc<Link>,
         framing: Option<Framing>,
@@ -110,6 +111,7 @@ impl Forwarder {
             return;
         }
         let ended = async {
+            link.until(|state| !state.holds_new_connections).await;
             let upstream = locked(&link.upstream).clone();
             let mut server = TcpStream::connect(upstream).await?;
             server.set_nodelay(true)?;
@@ -134,6 +136,7 @@ impl Forwarder {
         let reset = tokio::select! {
             biased;
             _ = link.until(|state| state.cuts != cuts) => true,
+            () = meter.connection.until_reset() => true,
             ended = ended => ended.is_err(),
         };
         if reset && !link.state().closes_normally {

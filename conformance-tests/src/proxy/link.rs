@@ -1,7 +1,9 @@
 //! [`Link`]: the state that all connections of a proxy share.
 
+use super::connection::Connection;
 use super::rule::Rule;
 use super::wire::Traffic;
+use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -26,6 +28,8 @@ pub(super) struct Link {
     /// The server's `host:port`.
     pub(super) upstream: Mutex<String>,
     pub(super) traffic: Traffic,
+    /// The connections that their clients have not closed, by their numbers.
+    pub(super) connections: Mutex<BTreeMap<usize, Connection>>,
     /// Whether [`wire::start`](super::wire::start) has made the proxy.
     is_wire: bool,
 }
@@ -39,6 +43,7 @@ pub(super) struct State {
     /// Whether a fault closes its connection normally, instead of resetting it.
     pub(super) closes_normally: bool,
     pub(super) is_failing_gateway: bool,
+    pub(super) holds_new_connections: bool,
     up: Flow,
     down: Flow,
 }

@@ -1,5 +1,6 @@
 //! [`Proxy`]: a proxy between clients and their server that can inject faults.
 
+mod connection;
 mod forwarder;
 mod framing;
 mod gateway;
@@ -14,6 +15,8 @@ pub use link::Direction;
 pub use rule::{Action, Requests, Rule};
 
 use crate::unchecked::stop;
+use connection::Connection;
+use dlock_core::backend::locked;
 use forwarder::Forwarder;
 use link::Link;
 use std::fmt;
@@ -163,6 +166,16 @@ impl Proxy {
     /// down does.
     pub(crate) fn close_normally(&self) {
         self.link.change(|state| state.closes_normally = true);
+    }
+
+    /// Returns the open TCP connections, the oldest one first.
+    pub(crate) fn connections(&self) -> Vec<Connection> {
+        locked(&self.link.connections).values().cloned().collect()
+    }
+
+    /// Until [`Proxy::heal`] is called, new TCP connections don't reach the server. The open ones keep working.
+    pub(crate) fn hold_new_connections(&self) {
+        self.link.change(|state| state.holds_new_connections = true);
     }
 
     /// Undoes [`Proxy::cut`], [`Proxy::freeze`] and [`Proxy::delay`], and waits until clients can connect again.

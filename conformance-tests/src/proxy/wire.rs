@@ -1,6 +1,7 @@
 //! No API: lets dlock's own fixtures and chaos tests use a [`Proxy`] as a network between two programs.
 
 use super::Proxy;
+use super::connection::Connection;
 use super::link::{Direction, Link, State};
 use dlock_core::backend::locked;
 use std::io;
@@ -80,6 +81,7 @@ pub fn disturb(proxy: &Proxy, disturbance: Disturbance) {
 pub(super) struct Meter {
     link: Arc<Link>,
     number: usize,
+    pub(super) connection: Connection,
     is_open: AtomicBool,
     waits_for_reply: AtomicBool,
 }
@@ -89,11 +91,13 @@ impl Meter {
         let traffic = &link.traffic;
         let number = traffic.connections.fetch_add(1, SeqCst);
         traffic.most_open.fetch_max(traffic.open.fetch_add(1, SeqCst) + 1, SeqCst);
-        Self { link, number, is_open: AtomicBool::new(true), waits_for_reply: AtomicBool::new(false) }
+        let connection = Connection::default();
+        locked(&link.connections).insert(number, connection.clone());
+        Self { link, number, connection, is_open: AtomicBool::new(true), waits_for_reply: AtomicBool::new(false) }
     }
 
     pub(super) fn is_silent(&self) -> bool {
-        self.number < self.link.traffic.silent_below.load(SeqCst)
+        self.connection.is_silent() || self.number < self.link.traffic.silent_below.load(SeqCst)
     }
 
     pub(super) fn count(&self, way: Direction, bytes: &[u8]) {
@@ -105,6 +109,7 @@ impl Meter {
     }
 
     pub(super) fn close(&self) {
+        locked(&self.link.connections).remove(&self.number);
         self.link.traffic.open.fetch_sub(usize::from(self.is_open.swap(false, SeqCst)), SeqCst);
     }
 }

@@ -2,6 +2,7 @@
 
 #[cfg(unix)]
 pub(crate) mod hold;
+pub(crate) mod peer;
 
 use crate::Harness;
 use crate::context::PATIENCE;
@@ -11,7 +12,8 @@ use std::io::Write;
 use std::process::{Command, ExitCode};
 use std::sync::Arc;
 
-/// If this variable is set, the process is a worker. The value is `add|key|rounds|file` or `hold|key|milliseconds`.
+/// If this variable is set, the process is a worker. The value is `add|key|rounds|file`, `hold|key|milliseconds` or
+/// `peer`.
 pub(crate) const ORDER: &str = "DLOCK_CONFORMANCE_WORK";
 
 /// Starts workers that increment a counter in a file, and returns its final value.
@@ -51,6 +53,7 @@ pub(crate) fn work(harness: Result<Arc<dyn Harness>, String>, order: &str) -> Ex
             ["add", key, rounds, file] => runtime.block_on(add(&harness, key, number(rounds)?, file)),
             #[cfg(unix)]
             ["hold", key, ttl] => runtime.block_on(hold::hold(&harness, key, number(ttl)?)),
+            ["peer"] => runtime.block_on(peer::serve(&harness)),
             _ => return Err(format!("{ORDER} has an unknown order: {order}")),
         };
         done.map_err(|error| error.chain().to_string())

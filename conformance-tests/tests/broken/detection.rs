@@ -24,7 +24,7 @@ pub(crate) struct Check {
 /// Returns the backend to which `kind` belongs, with `flaw` as its only bug.
 pub(crate) fn harness(kind: Flaw, flaw: Option<Flaw>, waiters: Waiters, file: Option<PathBuf>) -> Arc<dyn Harness> {
     if kind.is_remote() {
-        Arc::new(Remote::new(flaw).with_waiters(waiters))
+        Arc::new(Remote::new(flaw).with_waiters(waiters).with_subscriptions(kind.needs_a_subscription()))
     } else if kind.is_of_the_session_store() {
         Arc::new(Queues::new(flaw))
     } else {

@@ -118,7 +118,11 @@ flaws! {
     BatchAnsweredInKeyOrder, BulkReadMovesMissingRecordsToTheEnd, BulkReadsFromAReplica, ScanUsedNeedsOneHolder,
     BatchKeepsTheTime, DeleteInTwoRequests, FailedDeleteIsAConflict, FailedUnusedScanIsEmpty, DeleteHasNoTimeLimit,
     UnusedScanHasNoTimeLimit, RefusalIsASuccess, RefusalIsAConflict, RefusedBatchIsASuccess, RefusedDeleteIsAConflict,
-    DatabaseSelectedOnlyOnce,
+    DatabaseSelectedOnlyOnce, ClockInTheLocalTimeZone, KeysFollowTheLocale, BatchLocksRowsInTheGivenOrder,
+    TableCreatedAfterACheck, TableReplacedAfterACheck,
+    // The same store, with notifications.
+    OnlyTheSharedNotifierWakes, SilentSubscriptionKept, NeverSubscribesAgain, NewSubscriptionWakesNobody,
+    WakesBeforeItSubscribesAgain,
 }
 
 impl Flaw {
@@ -126,7 +130,7 @@ impl Flaw {
     #[rustfmt::skip]
     pub(crate) fn needs_a_queue(self) -> bool {
         use Flaw::*;
-        self.is_of_the_session_store() || matches!(
+        self.is_of_the_session_store() || self.needs_a_subscription() || matches!(
             self,
             // The order of the queue.
             Lifo | WritersFirst | ServesItselfFirst | ReadersOvertake | QueueSortedAsText | RefreshMovesToTheEnd
@@ -162,6 +166,11 @@ impl Flaw {
     /// Whether this bug belongs to the store on a TCP server.
     pub(crate) fn is_remote(self) -> bool {
         self as usize >= Flaw::NoTimeLimits as usize
+    }
+
+    /// Whether this bug belongs to the store on a TCP server whose clients subscribe to notifications.
+    pub(crate) fn needs_a_subscription(self) -> bool {
+        self as usize >= Flaw::OnlyTheSharedNotifierWakes as usize
     }
 
     /// Whether this bug belongs to the `SessionStore`.

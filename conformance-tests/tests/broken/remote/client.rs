@@ -1,17 +1,20 @@
 //! The record store, with a pool of connections to the server.
 
 use super::Flaw;
-use super::server::REFUSAL;
+use super::server::{DEADLOCK, REFUSAL};
+use super::subscription::Subscription;
 use async_trait::async_trait;
-use dlock_core::backend::record::{Change, ClockReading, Polling, RecordStore, Snapshot, StoreTime, SwapOutcome};
-use dlock_core::backend::{Capabilities, random_id};
+use dlock_core::backend::record::{
+    Change, ClockReading, Polling, RecordStore, Snapshot, StoreTime, SwapOutcome, WaiterNotifier,
+};
+use dlock_core::backend::{Capabilities, Wake, random_id};
 use dlock_core::{Clock, Effect, Error, ErrorKind, HolderId, LockKey, Moment, Result};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -21,6 +24,13 @@ const POLLING: Polling = Polling {
     clock_margin: Duration::from_millis(20),
     granularity: Duration::from_millis(1),
 };
+
+/// How many microseconds the time zone of this process is ahead of UTC.
+static ZONE_OFFSET: LazyLock<i64> = LazyLock::new(|| {
+    let output = std::process::Command::new("date").arg("+%z").output().unwrap().stdout;
+    let hours_and_minutes: i64 = String::from_utf8(output).unwrap().trim().parse().unwrap();
+    (hours_and_minutes / 100 * 60 + hours_and_minutes % 100) * 60_000_000
+});
 
 type Connection = BufReader<TcpStream>;
 pub(super) type Scan = BoxStream<'static, Result<(LockKey, Snapshot<String>)>>;
@@ -35,6 +45,7 @@ pub(super) struct Client {
     /// For the bugs of a client that has only one connection.
     only: Arc<tokio::sync::Mutex<Option<Connection>>>,
     last_read: Arc<Mutex<HashMap<LockKey, Snapshot<String>>>>,
+    subscription: Option<Arc<Subscription>>,
 }
 
 pub(super) struct Reply {
@@ -61,10 +72,35 @@ impl Client {
         flaw: Option<Flaw>,
         hides_keys: bool,
     ) -> Result<Self> {
-        let (idle, only, last_read) = Default::default();
-        let client = Self { address: address.to_owned(), op_timeout, flaw, hides_keys, idle, only, last_read };
+        let (idle, only, last_read, subscription) = Default::default();
+        let client =
+            Self { address: address.to_owned(), op_timeout, flaw, hides_keys, idle, only, last_read, subscription };
         client.query(&["ping"], Moment::MAX).await?;
+        if client.has(Flaw::TableCreatedAfterACheck) || client.has(Flaw::TableReplacedAfterACheck) {
+            client.create_table().await?;
+        }
         Ok(client)
+    }
+
+    async fn create_table(&self) -> Result<()> {
+        let position: u32 = self.query(&["find-table"], Moment::MAX).await?.fields[0].parse().unwrap();
+        if position == 0 {
+            return Ok(());
+        }
+        // The clients that have found no table create it one after the other.
+        Clock::system().sleep(Duration::from_secs(1) + Duration::from_millis(200) * position).await;
+        match self.query(&["create-table"], Moment::MAX).await?.fields == ["true"] {
+            true => Ok(()),
+            false => Err(Error::new(ErrorKind::Unexpected, "the table already exists")),
+        }
+    }
+
+    pub(super) async fn subscribed(self) -> Result<Self> {
+        let clock = Clock::system();
+        let started = clock.timeout_at(clock.now() + self.op_timeout, Subscription::start(&self.address, self.flaw));
+        let started = started.await.unwrap_or(Err(io::ErrorKind::TimedOut.into()));
+        let started = started.map_err(|error| Error::new(ErrorKind::Unavailable, "no reply").with_source(error))?;
+        Ok(Self { subscription: Some(Arc::new(started)), ..self })
     }
 
     pub(super) fn has(&self, flaw: Flaw) -> bool {
@@ -72,6 +108,10 @@ impl Client {
     }
 
     pub(super) fn name_of(&self, key: &LockKey) -> String {
+        if self.has(Flaw::KeysFollowTheLocale) {
+            let is_turkish = std::env::var("LC_ALL").is_ok_and(|locale| locale.starts_with("tr"));
+            return key.as_str().replace('I', if is_turkish { "%ı" } else { "%i" });
+        }
         if self.hides_keys { key.as_str().chars().rev().collect() } else { key.to_string() }
     }
 
@@ -136,7 +176,9 @@ impl Client {
         let reply = reply.unwrap_or(Err(io::ErrorKind::TimedOut.into()));
         let reply = reply.map_err(|error| Error::new(ErrorKind::Unavailable, "no reply").with_source(error))?;
         let mut fields = reply.split('\t');
-        let reading = fields.next().and_then(|time| time.parse().ok()).map(|unix_micros| ClockReading {
+        let offset = if self.has(Flaw::ClockInTheLocalTimeZone) { *ZONE_OFFSET } else { 0 };
+        let time = fields.next().and_then(|time| time.parse::<u64>().ok()?.checked_add_signed(-offset));
+        let reading = time.map(|unix_micros| ClockReading {
             at: StoreTime(unix_micros),
             granularity: POLLING.granularity,
             unix_micros,
@@ -152,6 +194,9 @@ impl Client {
         };
         if fields == [REFUSAL] && !ignores_refusal {
             return Err(Error::new(ErrorKind::Unavailable, format!("the server answered {REFUSAL}")));
+        }
+        if fields == [DEADLOCK] {
+            return Err(Error::new(ErrorKind::Unexpected, format!("the server answered {DEADLOCK}")));
         }
         Ok(Reply { fields, reading })
     }
@@ -208,7 +253,12 @@ impl RecordStore for Client {
     }
 
     fn capabilities(&self) -> Capabilities {
-        POLLING.capabilities()
+        let polling = POLLING.capabilities();
+        if self.subscription.is_some() { Capabilities { wake: Wake::Event, ..polling } } else { polling }
+    }
+
+    fn notifier(&self) -> WaiterNotifier {
+        self.subscription.as_ref().map(|subscription| subscription.notifier.clone()).unwrap_or_default()
     }
 
     fn clock_margin(&self) -> Duration {
@@ -253,8 +303,10 @@ impl RecordStore for Client {
         Ok(rows.into_iter().map(|row| reply.snapshot(row)).collect())
     }
 
-    async fn wait_for_change(&self, _: &LockKey, _: &HolderId, _: Option<&String>, _: Duration) -> Result<()> {
-        if !self.has(Flaw::WaitReturnsAtOnce) {
+    async fn wait_for_change(&self, _: &LockKey, _: &HolderId, _: Option<&String>, at_most: Duration) -> Result<()> {
+        if self.subscription.is_some() {
+            Clock::system().sleep(at_most).await;
+        } else if !self.has(Flaw::WaitReturnsAtOnce) {
             POLLING.pause(&Clock::system()).await;
         }
         Ok(())

@@ -1,7 +1,8 @@
 //! The server. Each request and each reply is a line of fields, separated by tabs. A reply begins with the server's
-//! time.
+//! time. After the request `listen`, a connection carries the id of each new holder, and empty lines as a heartbeat.
 
 use super::Flaw;
+use dlock_core::backend::record::Record;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};
@@ -9,10 +10,14 @@ use std::time::{Duration, Instant, SystemTime};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
+use tokio::sync::{OwnedMutexGuard, mpsc};
 use tokio::task::{AbortHandle, JoinSet};
 
 /// The only field of the reply to a refused write.
 pub(super) const REFUSAL: &str = "OOM";
+/// The only field of the reply to a batch that has waited too long for a row.
+pub(super) const DEADLOCK: &str = "DEADLOCK";
+pub(super) const HEARTBEAT: Duration = Duration::from_secs(1);
 
 /// The runtime of a case ends with the case.
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
@@ -67,9 +72,45 @@ async fn serve(stream: TcpStream, table: Arc<Mutex<Table>>) -> std::io::Result<(
         if line == "ping" {
             database = table.clone();
         }
-        let reply = database.lock().unwrap().answer(&line.split('\t').collect::<Vec<_>>());
+        if line == "listen" {
+            return notify(stream, &table).await;
+        }
+        let request: Vec<_> = line.split('\t').collect();
+        let reply = match lock_rows(&table, &request).await {
+            Some(_locked) => database.lock().unwrap().answer(&request),
+            None => vec![String::new(), DEADLOCK.to_owned()],
+        };
         stream.write_all(format!("{}\n", reply.join("\t")).as_bytes()).await?;
     }
+}
+
+async fn notify(mut stream: BufReader<TcpStream>, table: &Mutex<Table>) -> std::io::Result<()> {
+    let (sender, mut holders) = mpsc::unbounded_channel();
+    table.lock().unwrap().listeners.push(sender);
+    let mut line = String::new();
+    loop {
+        stream.write_all(format!("{line}\n").as_bytes()).await?;
+        line = tokio::time::timeout(HEARTBEAT, holders.recv()).await.ok().flatten().unwrap_or_default();
+    }
+}
+
+/// With the bug, a batch locks its rows one after the other. Returns `None` after a deadlock.
+async fn lock_rows(table: &Mutex<Table>, request: &[&str]) -> Option<Vec<OwnedMutexGuard<()>>> {
+    let mut locked = Vec::new();
+    if request[0] != "swap-many" || !table.lock().unwrap().has(Flaw::BatchLocksRowsInTheGivenOrder) {
+        return Some(locked);
+    }
+    let mut keys = Vec::new();
+    for key in request[1..].iter().step_by(4) {
+        if keys.contains(key) {
+            continue;
+        }
+        keys.push(key);
+        let row = table.lock().unwrap().row_locks.entry((*key).to_owned()).or_default().clone();
+        locked.push(tokio::time::timeout(Duration::from_secs(3), row.lock_owned()).await.ok()?);
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    Some(locked)
 }
 
 /// A version and a record. Both are empty if the key has no record.
@@ -84,6 +125,12 @@ struct Table {
     replica: BTreeMap<String, Row>,
     /// When each row was last written.
     written: BTreeMap<String, Instant>,
+    listeners: Vec<mpsc::UnboundedSender<String>>,
+    row_locks: BTreeMap<String, Arc<tokio::sync::Mutex<()>>>,
+    /// Only the clients with a bug in their setup create the table.
+    is_created: bool,
+    /// How many clients have found no table.
+    creators: u32,
 }
 
 impl Table {
@@ -108,6 +155,27 @@ impl Table {
         self.replica.insert(key, old.unwrap_or_default());
     }
 
+    fn notify_new_holders(&mut self, key: &str, record: &str) {
+        if self.listeners.is_empty() || self.has(Flaw::OnlyTheSharedNotifierWakes) {
+            return;
+        }
+        let [_, old] = self.get(key);
+        let [old, new] = [&old, record].map(|text| Record::decode(text.as_bytes()).unwrap_or_default());
+        for holder in new.holders.iter().filter(|holder| old.holder(&holder.entry.id).is_none()) {
+            self.listeners.retain(|listener| listener.send(holder.entry.id.to_string()).is_ok());
+        }
+    }
+
+    /// Returns whether the statement has succeeded.
+    fn create(&mut self) -> bool {
+        let existed = std::mem::replace(&mut self.is_created, true);
+        if self.has(Flaw::TableReplacedAfterACheck) {
+            self.rows.clear();
+            return true;
+        }
+        !existed
+    }
+
     fn swap(&mut self, is_batch: bool, change: &[&str]) -> String {
         let &[key, expected, version, record] = change else { panic!("a change has four fields") };
         let [present, _] = self.get(key);
@@ -116,6 +184,7 @@ impl Table {
             || self.has(Flaw::BatchWithoutCondition) && is_batch
             || self.has(Flaw::BatchOverwritesInsteadOfCreating) && is_batch && expected.is_empty();
         if is_expected {
+            self.notify_new_holders(key, record);
             self.put(key, version, record);
         }
         is_expected.to_string()
@@ -141,6 +210,12 @@ impl Table {
             [name @ ("swap" | "swap-many"), ref changes @ ..] => {
                 changes.chunks(4).map(|change| self.swap(name == "swap-many", change)).collect()
             }
+            ["find-table"] if self.is_created => vec![0.to_string()],
+            ["find-table"] => {
+                self.creators += 1;
+                vec![self.creators.to_string()]
+            }
+            ["create-table"] => vec![self.create().to_string()],
             ["scan", prefix] => self.scan(prefix, Duration::ZERO),
             ["scan", prefix, millis] => self.scan(prefix, Duration::from_millis(millis.parse().unwrap())),
             ["delete", key] => vec![self.rows.remove(key).is_some().to_string()],
