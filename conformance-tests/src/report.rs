@@ -141,14 +141,17 @@ pub fn check_until(
     Report { backend: backend.to_owned(), cases: ended }
 }
 
-/// Returns the result of a case that would leave data behind, unless `filter` asks for it.
+/// Returns the result of a case that needs a new store, or that would leave data behind unless `filter` asks for it.
 fn unrequested(case: &Case, filter: &str) -> Option<CaseResult> {
     let group = format!("{}::", case.group());
-    (case.leaves_data() && !filter.starts_with(&group)).then(|| CaseResult {
-        case: case.name,
-        outcome: Outcome::Ignored(format!("it may leave data in the store for ever; the filter {group} runs it")),
-        took: Duration::ZERO,
-    })
+    let why = if case.opens_the_run() {
+        "it needs a store that no client has used".to_owned()
+    } else if case.leaves_data() && !filter.starts_with(&group) {
+        format!("it may leave data in the store for ever; the filter {group} runs it")
+    } else {
+        return None;
+    };
+    Some(CaseResult { case: case.name, outcome: Outcome::Ignored(why), took: Duration::ZERO })
 }
 
 /// Runs one case. This function blocks, so call it outside a runtime. Don't run another case on the same store at the

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 declare! {
     basics:
-    first_clients_set_the_store_up_together Opening Lasting [];
+    first_clients_set_the_store_up_together Opening [];
 }
 
 const CLIENTS: usize = 8;

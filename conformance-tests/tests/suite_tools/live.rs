@@ -30,5 +30,6 @@ fn check_leaves_notes_only_on_request() {
             assert!(matches!(notes_after(name), ((_, 1.., 0), Some(0))), "{name}");
         }
     }
+    assert_eq!(notes_after("basics::first_clients"), ((0, 1, 0), Some(0)));
     assert_eq!(notes_after("notes::note_outlives_its_client"), ((1, 0, 0), Some(1)));
 }
