@@ -34,8 +34,8 @@ fn most_for_thousand_keys(name: &str, parameters: &str) -> usize {
     counts.into_iter().max().unwrap()
 }
 
-/// The relay adds up the requests and logins of all connections. A client's own thread sends what has gathered while the
-/// caller still adds to it, so the scheduler decides into how many parallel requests one round trip falls. On one thread
+/// The relay adds up the requests and logins of all connections. A client's own thread sends what has gathered while
+/// the caller still adds to it, so the scheduler decides how many parallel requests one round trip has. On one thread
 /// and with the smallest pool, it does not.
 #[test]
 fn thousand_free_keys_take_a_few_round_trips() {

@@ -88,7 +88,7 @@ impl<S: RecordStore> RecordUpdater<S> {
             Ok(present) => StoreReply::Posted(present),
             Err(error) if error.kind() == ErrorKind::Unauthorized => {
                 if locked(&self.post_refused).replace(self.clock.now()).is_none() {
-                    tracing::warn!(key = %key, error = %error.chain(), "this client keeps losing races for a busy lock");
+                    tracing::warn!(%key, error = %error.chain(), "this client keeps losing races for a busy lock");
                 }
                 StoreReply::PostRefused
             }

@@ -328,8 +328,8 @@ impl World {
         holders.iter().all(fits)
     }
 
-    /// Whether the record has an entry of a caller that has ended, or has a broken holder again. A try that has no answer
-    /// yet may take the lock again after a break.
+    /// Whether the record has an entry of a caller that has ended, or has a broken holder again. A try that has no
+    /// answer yet may take the lock again after a break.
     pub(super) fn has_orphans(&self) -> bool {
         let has_ended = |caller: &Caller| caller.stage == Stage::Over;
         let is_revived = |caller: &Caller| {
