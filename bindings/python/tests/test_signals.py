@@ -150,6 +150,11 @@ def test_only_the_main_thread_wakes_for_signals() -> None:
     thread.start()
     thread.join()
     assert (on_main.slices, on_thread.slices) == ([50, 50, 50], [50, 2_000, 2_000])
+    of_job = SlowCall()
+    thread = threading.Thread(target=_waiting.wait, args=[of_job], kwargs={"is_irreversible": True})
+    thread.start()
+    thread.join()
+    assert of_job.slices == [50, 50, 50]
 
 
 def test_exception_from_another_thread_ends_a_wait(python) -> None:

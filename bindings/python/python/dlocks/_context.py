@@ -123,6 +123,8 @@ class _ExitMethod:
 class Context(ABC, Generic[T]):
     """A context manager for `with` and `async with` that threads and tasks can share."""
 
+    _is_irreversible: bool = False
+
     @abstractmethod
     def _fill(self, block: Block, *, is_blocking: bool) -> Call | None:
         """Puts a guard into the block's slot, or returns the call that does so."""
@@ -150,7 +152,7 @@ class Context(ABC, Generic[T]):
             call = self._fill(block, is_blocking=True)
             # A signal handler may ask for the same lock as soon as the wait has filled the slot.
             _deadlock.note(block, self._keys())
-            return self._entered(block, lookup, call and wait(call))
+            return self._entered(block, lookup, call and wait(call, is_irreversible=self._is_irreversible))
         except BaseException:
             block.slot.abandon()
             _forget(block)

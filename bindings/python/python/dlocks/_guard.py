@@ -16,11 +16,17 @@ from ._waiting import wait, wait_async
 T = TypeVar("T")
 
 
-def acquire(connection: Connection, fill: Callable[[Slot], Call], own: Callable[[Connection, Slot], T]) -> T:
+def acquire(
+    connection: Connection,
+    fill: Callable[[Slot], Call],
+    own: Callable[[Connection, Slot], T],
+    *,
+    is_irreversible: bool = False,
+) -> T:
     """Fills a slot and passes it to its owner. If that is interrupted, no lock stays behind."""
     slot = Slot()
     try:
-        wait(fill(slot))
+        wait(fill(slot), is_irreversible=is_irreversible)
         return own(connection, slot)
     except BaseException:
         slot.abandon()

@@ -102,6 +102,8 @@ class Waiting(NamedTuple):
 
 @dataclass
 class _Turn(Context[Held | AlreadyDone | RunningElsewhere]):
+    _is_irreversible = True
+
     connection: Connection
     key: _deadlock.Key
     settings: JobSettings

@@ -255,7 +255,7 @@ class Locks:
     def adopt(self, ticket: str) -> LockGuard:
         """Takes over the lock of a ticket, with a new token. Raises `LeaseLost` if it has expired or was used."""
         fill = partial(self._connection.client().adopt, text("ticket", ticket))
-        return _guard.acquire(self._connection, fill, LockGuard)
+        return _guard.acquire(self._connection, fill, LockGuard, is_irreversible=True)
 
     async def adopt_async(self, ticket: str) -> LockGuard:
         """Like `adopt`, for asyncio."""

@@ -125,8 +125,11 @@ def _result(call: Call) -> Json:
     return None if text == "null" else json.loads(text)
 
 
-def wait(call: Call, *, in_background: bool = False) -> Json:
-    """Blocks this thread or greenlet. A wait in the background handles no signals, and lets `gevent.wait` return."""
+def wait(call: Call, *, in_background: bool = False, is_irreversible: bool = False) -> Json:
+    """Blocks this thread or greenlet. A wait in the background handles no signals, and lets `gevent.wait` return.
+
+    An irreversible call uses up a job's attempt or a ticket, so it must not go on for long with a pending exception.
+    """
     try:
         if dispatcher := _gevent_dispatcher():
             # The timer shows gevent that the greenlet is not blocked for ever.
@@ -135,7 +138,7 @@ def wait(call: Call, *, in_background: bool = False) -> Json:
             # Most calls end within the first slice.
             millis = _IDLE_MILLIS if in_background else _SLICE_MILLIS
             while not call.block(millis):
-                if not in_background and threading.get_ident() != threading.main_thread().ident:
+                if not in_background and not is_irreversible and threading.get_ident() != threading.main_thread().ident:
                     millis = _THREAD_SLICE_MILLIS
         return _result(call)
     finally:
