@@ -3,6 +3,7 @@
 mod clock;
 #[path = "../common/mod.rs"]
 mod common;
+mod deployments;
 mod failover;
 mod faults;
 mod galera;

@@ -27,8 +27,8 @@ const STORES: &[(&str, Depth)] = &[
 ];
 
 /// The other groups mostly test code that the stores share.
-const BASIC: &str =
-    "harness,basics,record_store,similar,atomicity,exclusion,tokens,inspect,parking,notes,jobs,any,batches,outages";
+const BASIC: &str = "harness,basics,record_store,inboxes,similar,atomicity,exclusion,tokens,inspect,parking,notes,jobs,\
+                     any,batches,outages";
 const SLOW: &str =
     "waiting,expiry,inspect,lost_replies,late_requests,refusals,sessions::close_ends_the_session_and_its_entries";
 /// The groups that test a record store's own code.
