@@ -10,14 +10,15 @@ use std::time::{Duration, SystemTime};
 use support::proxy::Proxy;
 use support::{Item, items, raw};
 
-/// The size of an item in bytes, as the service counts it. A number takes about one byte for every two digits.
+/// The size of an item in bytes, as the service counts it. A number takes about one byte for every two digits. The
+/// inbox is left out, because only an item whose writers have met has one.
 fn size(item: &Item) -> usize {
     let value = |value: &AttributeValue| match value {
         AttributeValue::S(text) => text.len(),
         AttributeValue::N(number) => number.len() / 2 + 2,
         other => panic!("{other:?}"),
     };
-    item.iter().map(|(name, of)| name.len() + value(of)).sum()
+    item.iter().filter(|(name, _)| *name != "inbox").map(|(name, of)| name.len() + value(of)).sum()
 }
 
 async fn connect(url: &str) -> Locks {

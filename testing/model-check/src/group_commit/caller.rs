@@ -51,6 +51,8 @@ pub(super) struct Call {
 impl Caller {
     pub(super) fn new(index: usize, setup: &Setup) -> Self {
         let stage = match (setup.posts.map(|posts| posts.plot), index) {
+            // Some write must apply a late post.
+            (Some(Plot::Ticket), 1) => Stage::Withdrawing,
             (Some(_), 1) => Stage::Over,
             (Some(Plot::Renewal), 0) => Stage::Renewing,
             (Some(Plot::Renewal), 2) => Stage::Withdrawing,

@@ -3,7 +3,7 @@
 //! Two callers share the writer of one client, and a third has a client of its own. Each tries to take the lock once,
 //! and then releases it. The network delays requests and loses replies, and callers are cancelled or dropped.
 //!
-//! With [`Posts`], the store has an inbox, and the first client has one caller, which posts its edits (rules I1 to I7).
+//! With [`Posts`], the store has an inbox, and the first client posts its edits (rules I1 to I7).
 
 mod caller;
 mod store;
