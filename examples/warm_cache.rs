@@ -1,4 +1,5 @@
 //! Many requests miss a cache simultaneously, and only one loads the value: `cargo run --example warm_cache`
+#![allow(clippy::future_not_send, reason = "the future of `get` is `Send` if its arguments are")]
 
 use dlocks::Locks;
 use std::collections::HashMap;
