@@ -55,9 +55,11 @@ async fn planned_failover_loses_no_lock() {
     let mut members = start();
     let guards = [acquire(&members, "all").await, acquire(&members[2..], "follower").await];
     let other = connect(&members).await;
+    let began = std::time::Instant::now();
     members[0].ctl(&["move-leader", &status(&members[1], 1)]);
     members[0].kill();
     other.lock("free").wait_at_most(Duration::from_secs(30)).run(async |_| ()).await.unwrap();
+    println!("grants paused for {:?}", began.elapsed());
     futures_util::future::join_all(guards.iter().map(outlives_its_deadline)).await;
     for guard in guards {
         assert!(other.lock(guard.key().as_str()).try_acquire().await.unwrap().is_none());

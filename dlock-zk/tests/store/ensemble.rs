@@ -90,8 +90,11 @@ async fn rolling_restart_loses_no_lock() {
     let other = connect(&servers, PATIENT).await;
     let leader = leader_of(&servers);
     for index in [1, 2, 0].map(|offset| (leader + offset) % 3) {
-        block_in_place(|| servers[index].restart());
+        let began = std::time::Instant::now();
+        block_in_place(|| servers[index].kill());
         eventually("a lock is granted", async || other.lock("free").try_run(async |_| ()).await.is_ok()).await;
+        println!("grants paused for {:?}", began.elapsed());
+        block_in_place(|| servers[index].restart());
     }
     outlives_its_deadline(&guard).await;
     assert!(other.lock("k").try_acquire().await.unwrap().is_none());
