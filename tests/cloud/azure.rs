@@ -18,8 +18,8 @@ fn not_found(substatus: u16) -> HttpAction {
     with_headers(reply, &format!("x-ms-activity-id: 1\r\nx-ms-substatus: {substatus}\r\n"))
 }
 
-/// As long as the `op_timeout` of [`url_of_new_container`], so that no single request can wait for it. On a busy machine,
-/// an emulator that has just started can take several seconds for one request.
+/// As long as the `op_timeout` of [`url_of_new_container`], so that no single request can wait for it. On a busy
+/// machine, an emulator that has just started can take several seconds for one request.
 const CREATION: Duration = Duration::from_secs(8);
 
 fn url_of_new_container(store: &Store) -> String {
