@@ -323,7 +323,7 @@ impl Reports {
     }
 
     pub(super) fn is_newer_than(&self, moment: Moment) -> bool {
-        self.sentinels.iter().filter_map(|one| one.answer.as_ref()).all(|(_, asked)| *asked >= moment)
+        self.has_no_answer_from(Moment::MIN..moment)
     }
 
     /// Whether each Sentinel has answered a later request, or has been silent since before this time.
