@@ -46,8 +46,12 @@ pub(crate) struct Applied {
 
 impl Batches {
     pub(crate) fn new(requests: Requests) -> Self {
+        Self::with_clock(requests, &Clock::system())
+    }
+
+    pub(crate) fn with_clock(requests: Requests, clock: &Clock) -> Self {
         let transactions = Arc::new(Transactions { requests, most_changes: AtomicUsize::new(MOST_CHANGES) });
-        let batcher = || Batcher::new(&transactions, Clock::system(), |all| all.most_changes.load(Ordering::Relaxed));
+        let batcher = || Batcher::new(&transactions, clock.clone(), |all| all.most_changes.load(Ordering::Relaxed));
         Self { additions: batcher(), deletions: batcher() }
     }
 }

@@ -1,7 +1,7 @@
 //! Tests the requests of the store against a real server.
 
 use super::*;
-use dlock_core::{Mode, Moment};
+use dlock_core::{Clock, Mode, Moment};
 use dlock_fixtures::EtcdServer;
 use futures_util::future::join_all;
 use std::collections::HashSet;
@@ -141,7 +141,12 @@ async fn parked_holder_and_deletion_of_both_entries_prove_no_hand_over() {
     }
 }
 
-/// Sends the requests at once. All but the first wait in the same batch.
+/// Stops the clock of the batches. Otherwise a request that has waited for 5 ms would go without those behind it.
+fn with_whole_batches(store: EtcdStore) -> EtcdStore {
+    EtcdStore { batches: Batches::with_clock(store.requests.clone(), &Clock::manual()), ..store }
+}
+
+/// Sends the requests at once. [`with_whole_batches`], all but the first wait in the same batch.
 async fn enqueue_all(store: &EtcdStore, session: &EtcdSession, keys: &[&str]) -> Vec<QueueEntry> {
     let requests: Vec<_> = keys.iter().map(|key| Request::new(LockKey::new(*key).unwrap())).collect();
     let added = join_all(requests.iter().map(|request| store.enqueue(session, request, false))).await;
@@ -151,7 +156,7 @@ async fn enqueue_all(store: &EtcdStore, session: &EtcdSession, keys: &[&str]) ->
 #[tokio::test]
 async fn different_locks_share_a_transaction_and_entries_of_one_lock_never_do() {
     let server = EtcdServer::start();
-    let store = store(&server).await;
+    let store = with_whole_batches(store(&server).await);
     let (session, _) = store.open(Duration::from_secs(600)).await.unwrap();
     let entries = enqueue_all(&store, &session, &["first", "a", "b", "same", "same", "same"]).await;
     let revisions = |entries: &[QueueEntry]| entries.iter().map(|entry| entry.revision).collect::<HashSet<_>>().len();
@@ -178,7 +183,7 @@ async fn held_lock_ended_session_and_forbidden_key_fail_alone() {
         server.ctl(&Vec::from_iter(command.split(' ')));
     }
     let url = format!("{}?op_timeout=60s", server.url().replace("://", "://shop:secret@"));
-    let store = EtcdStore::connect(&url.parse().unwrap()).await.unwrap();
+    let store = with_whole_batches(EtcdStore::connect(&url.parse().unwrap()).await.unwrap());
     let (session, _) = store.open(Duration::from_secs(600)).await.unwrap();
     let (ended, _) = store.open(Duration::from_secs(600)).await.unwrap();
     store.end(&ended).await.unwrap();
