@@ -47,6 +47,8 @@ enum Part {
     Grid,
     /// New keys, a mix, and a long line
     ManyKeys,
+    /// Many tasks on one key and on new keys, with holds of a millisecond
+    ShortHolds,
     /// On etcd, one key with the deleted entries of earlier holds
     Compaction,
 }
@@ -87,6 +89,7 @@ impl Network {
                 Load { name: "mix".into(), clients: 3, keys: Keys::Mixed, ..Load::new_keys() },
                 Load { name: "new keys, 50 ms".into(), delay: Some(Duration::from_millis(50)), ..Load::new_keys() },
             ],
+            Part::ShortHolds => Load::short_holds().into(),
             Part::Standbys if self.target.store == "dynamodb" => [3, 16, 50].map(Load::standbys).into(),
             Part::Compaction if self.target.store == "etcd" => {
                 let load = |count| Load {
@@ -107,12 +110,12 @@ impl Network {
             Part::NewKeys => rivals.many_keys[..rivals.in_overview].to_vec(),
             Part::Grid => Vec::from_iter(rivals.one_key.last().copied()),
             Part::ManyKeys => rivals.many_keys.to_vec(),
+            Part::ShortHolds => rivals.short_holds.to_vec(),
             Part::Compaction => Vec::new(),
         };
         if load.keys == Keys::Mixed {
-            // The programs in other languages have no mix, and etcd's Lock RPC does not keep the tasks of a client
-            // apart.
-            others.retain(|lock| lock.is_rust() && self.target.store != "etcd");
+            // The programs in other languages have no mix.
+            others.retain(Rival::is_rust);
         }
         [DLOCK].into_iter().chain(others).collect()
     }

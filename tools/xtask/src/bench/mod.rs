@@ -48,8 +48,8 @@ const AWS_VARIABLES: [(&str, &str); 3] =
 #[command(group = clap::ArgGroup::new("selection").multiple(true).conflicts_with("kind"))]
 #[command(group = clap::ArgGroup::new("line").multiple(true).conflicts_with_all(["overload", "bursts"]))]
 pub(crate) struct Bench {
-    /// The stores to measure [default: redis, etcd, zookeeper, dynamodb and postgres; for the grid and --many-keys,
-    /// postgres, mariadb, redis and mongodb; on loopback, all]
+    /// The stores to measure [default: redis, etcd, zookeeper, dynamodb and postgres; for --short-holds, those without
+    /// dynamodb; for the grid and --many-keys, postgres, mariadb, redis and mongodb; on loopback, all]
     #[arg(value_parser = STORES.iter().map(|(store, _)| *store).collect::<Vec<_>>())]
     stores: Vec<String>,
     /// Measure only these parts of the overview
@@ -68,6 +68,9 @@ pub(crate) struct Bench {
     /// Measure a key per order: new keys, a mix, and a long line
     #[arg(long, group = "kind")]
     many_keys: bool,
+    /// Measure many tasks with holds of a millisecond, whose rate the round trip does not limit
+    #[arg(long, group = "kind")]
+    short_holds: bool,
     /// Measure how deleted entries slow down a busy key of etcd
     #[arg(long, group = "kind", conflicts_with = "stores")]
     compaction: bool,

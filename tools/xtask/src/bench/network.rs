@@ -28,6 +28,7 @@ enum Kind {
     Overview,
     Grid,
     ManyKeys,
+    ShortHolds,
     Compaction,
     Overload,
     Bursts,
@@ -37,6 +38,7 @@ impl Kind {
     fn of(options: &Bench) -> Self {
         match options {
             Bench { many_keys: true, .. } => Self::ManyKeys,
+            Bench { short_holds: true, .. } => Self::ShortHolds,
             Bench { compaction: true, .. } => Self::Compaction,
             Bench { overload: true, .. } => Self::Overload,
             Bench { bursts: true, .. } => Self::Bursts,
@@ -51,6 +53,7 @@ impl Kind {
             Self::Overview => "overview",
             Self::Grid => "network",
             Self::ManyKeys => "many-keys",
+            Self::ShortHolds => "short-holds",
             Self::Compaction => "compaction",
             Self::Overload => "overload",
             Self::Bursts => "bursts",
@@ -60,6 +63,7 @@ impl Kind {
     fn default_stores(self) -> &'static [&'static str] {
         match self {
             Self::Grid | Self::ManyKeys => &["postgres", "mariadb", "redis", "mongodb"],
+            Self::ShortHolds => &["redis", "etcd", "zookeeper", "postgres"],
             Self::Compaction => &["etcd"],
             Self::Overview | Self::Overload | Self::Bursts => MAIN_STORES,
         }
@@ -84,7 +88,7 @@ pub(super) fn bench(options: &Bench, folder: &Path) -> TaskResult {
         stores.push(THROTTLED_TABLE);
     }
     provide_all(&stores.iter().copied().map(server_programs).collect::<TaskResult<Vec<_>>>()?.concat())?;
-    let has_peers = !options.alone && matches!(kind, Kind::Overview | Kind::Grid | Kind::ManyKeys);
+    let has_peers = !options.alone && matches!(kind, Kind::Overview | Kind::Grid | Kind::ManyKeys | Kind::ShortHolds);
     let peers = has_peers.then(|| folder.join("peers"));
     let program = match &options.program {
         Some(program) => program.clone(),
@@ -169,7 +173,7 @@ impl Benchmark<'_> {
         match self.kind {
             Kind::Overview => command.args(["network", "--parts", &parts.join(",")]),
             Kind::Grid => command.args(["network", "--parts", "grid"]),
-            Kind::ManyKeys | Kind::Compaction => command.args(["network", "--parts", self.kind.name()]),
+            Kind::ManyKeys | Kind::ShortHolds | Kind::Compaction => command.args(["network", "--parts", self.kind.name()]),
             Kind::Overload | Kind::Bursts => command.arg(self.kind.name()),
         };
         command.args((store == THROTTLED_TABLE).then_some("--throttled"));
@@ -221,7 +225,7 @@ impl Benchmark<'_> {
         std::fs::write(&json, format!("{:#}", Value::from(rows))).map_err(at(&json))?;
         let table = match self.kind {
             Kind::Grid if self.peers.is_some() => tables::grid(rows, &plot)?,
-            Kind::Overview | Kind::Grid => tables::overview(rows, &plot)?,
+            Kind::Overview | Kind::Grid | Kind::ShortHolds => tables::overview(rows, &plot)?,
             Kind::ManyKeys => tables::many_keys(rows, &plot)?,
             Kind::Compaction => tables::compaction(rows),
             Kind::Overload => tables::overload(rows, &plot)?,

@@ -57,6 +57,15 @@ impl Load {
         Self { name, clients, tasks: 1, keys: Keys::One, hold, warm_up, turns: 3, ..Self::new_keys() }
     }
 
+    /// With many tasks and holds of a millisecond, a lock's design and its CPU time limit the rate.
+    pub(crate) fn short_holds() -> [Self; 2] {
+        let hold = Duration::from_millis(1);
+        [
+            Self { name: "one key, 4 clients with 8 tasks".to_owned(), tasks: 8, ..Self::one_key(4, hold) },
+            Self { name: "300 tasks on new keys".to_owned(), tasks: 300, hold, ..Self::new_keys() },
+        ]
+    }
+
     /// One client holds the lock throughout. The measured time is the default TTL, a multiple of the intervals of
     /// renewals and polls.
     pub(crate) fn standbys(clients: u32) -> Self {

@@ -8,9 +8,10 @@ use dlock_bench::{Result, Subject};
 use std::path::Path;
 use tokio::process::Command;
 
-pub(crate) const DLOCK: Rival = Rival::rust("dlock", |url| Box::new(dlock(url)));
+pub(crate) const DLOCK: Rival = Rival::rust("dlock", |url, _| Box::new(dlock(url)));
 
-pub(crate) type AtUrl = fn(&str) -> Box<dyn Subject>;
+/// Takes the URL, and the number of tasks of each client.
+pub(crate) type AtUrl = fn(&str, u32) -> Box<dyn Subject>;
 
 /// The locks that people use on a store if they don't use dlock.
 pub(crate) struct Rivals {
@@ -19,7 +20,9 @@ pub(crate) struct Rivals {
     pub(crate) one_key: &'static [Rival],
     /// For clients with many tasks.
     pub(crate) many_keys: &'static [Rival],
-    /// The overview shows this many locks from the front of each list.
+    /// For holds so short that the round trip does not limit the rate.
+    pub(crate) short_holds: &'static [Rival],
+    /// The overview shows this many locks from the front of the first two lists.
     pub(crate) in_overview: usize,
 }
 

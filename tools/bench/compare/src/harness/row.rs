@@ -52,7 +52,7 @@ impl Row {
             Keys::One => {
                 // Measure from grant to grant, so that a few long holds give an exact rate.
                 let [from, until] = [first, end].map(|index| samples[index.saturating_sub(1)].acquired);
-                Outcome::new(load.clients, samples, from, until)
+                Outcome::new(load.clients * load.tasks, samples, from, until)
             }
             Keys::New | Keys::Mixed => Outcome {
                 rate: measured.len() as f64 / Duration::from_nanos(time.end - time.start).as_secs_f64(),

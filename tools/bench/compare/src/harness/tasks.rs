@@ -42,7 +42,7 @@ impl Tasks {
 #[async_trait(?Send)]
 impl Loops for Tasks {
     async fn start(&mut self, url: &str, key: &str, load: &Load) -> Result<()> {
-        let subject = (self.subject)(url);
+        let subject = (self.subject)(url, load.tasks);
         // The first client may have to create a table.
         self.clients = vec![connect(&*subject, key, 0).await?];
         for numbers in Vec::from_iter(1..load.clients).chunks(LOGINS_AT_ONCE) {

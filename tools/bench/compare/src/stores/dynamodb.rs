@@ -4,4 +4,5 @@ use crate::harness::{Rival, Rivals};
 
 const LOCKS: &[Rival] = &[Rival::java("Amazon's client", "amazon")];
 
-pub(crate) const RIVALS: Rivals = Rivals { store: "DynamoDB", one_key: LOCKS, many_keys: LOCKS, in_overview: 1 };
+pub(crate) const RIVALS: Rivals =
+    Rivals { store: "DynamoDB", one_key: LOCKS, many_keys: LOCKS, short_holds: LOCKS, in_overview: 1 };

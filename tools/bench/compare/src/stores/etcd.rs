@@ -6,31 +6,41 @@ use crate::harness::{Rival, Rivals};
 use async_trait::async_trait;
 use dlock_bench::{RequestCounter, Result, RunningCount, Subject};
 use etcd_client::{Client, DeleteOptions, GetOptions, LockOptions, Txn, TxnOp};
+use std::sync::Arc;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::sync::Mutex;
 
-/// The TTL of a client's lease, in seconds. It is long enough to outlast the benchmark.
+/// The TTL of a lease, in seconds. It is long enough to outlast the benchmark.
 const LEASE_TTL: i64 = 3_600;
 
 const LOCKS: &[Rival] =
-    &[Rival::rust("Lock RPC", |url| Box::new(lock_rpc(address(url)))), Rival::go("Go's mutex", "etcd")];
+    &[Rival::rust("Lock RPC", |url, tasks| Box::new(lock_rpc(address(url), tasks))), Rival::go("Go's mutex", "etcd")];
 
-pub(crate) const RIVALS: Rivals = Rivals { store: "etcd", one_key: LOCKS, many_keys: LOCKS, in_overview: 2 };
+pub(crate) const RIVALS: Rivals =
+    Rivals { store: "etcd", one_key: LOCKS, many_keys: LOCKS, short_holds: LOCKS, in_overview: 2 };
 
-/// The server's lock service at its fastest, with one lease per client. The tasks of a client don't exclude each other.
-fn lock_rpc(address: String) -> impl Subject {
+/// The server's lock service. Two tasks with the same lease would both get the lock, so each task has its own.
+fn lock_rpc(address: String, tasks: u32) -> impl Subject {
     subject(move || {
         let address = address.clone();
         async move {
             let mut client = Client::connect([address], None).await?;
-            let lease = client.lease_grant(LEASE_TTL, None).await?.id();
+            let mut leases = Vec::new();
+            for _ in 0..tasks {
+                leases.push(client.lease_grant(LEASE_TTL, None).await?.id());
+            }
+            let idle = Arc::new(Mutex::new(leases));
             let client = client.lock_client();
             Ok(move |key: String| {
                 let mut client = client.clone();
+                let idle = idle.clone();
                 async move {
+                    let lease = idle.lock().await.pop().ok_or("more tasks than leases")?;
                     let held = client.lock(key, Some(LockOptions::new().with_lease(lease))).await?;
                     Ok(async move {
                         client.unlock(held.key()).await?;
+                        idle.lock().await.push(lease);
                         Ok(())
                     })
                 }

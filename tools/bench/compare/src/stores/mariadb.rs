@@ -16,7 +16,7 @@ async fn wait_for_lock(connection: &mut MySqlConnection, key: &str) -> Result<()
     if lock.get::<Option<i64>, _>(0) == Some(1) { Ok(()) } else { Err("GET_LOCK timed out".into()) }
 }
 
-const USUAL_LOCK: Rival = Rival::rust("GET_LOCK", |url| Box::new(lock_on_one_connection(plain_url(url).to_owned())));
+const USUAL_LOCK: Rival = Rival::rust("GET_LOCK", |url, _| Box::new(lock_on_one_connection(plain_url(url).to_owned())));
 
 /// The client has no pool, which would add a ping to each use and a second connection.
 fn lock_on_one_connection(url: String) -> impl Subject {
@@ -39,11 +39,17 @@ fn lock_on_one_connection(url: String) -> impl Subject {
     })
 }
 
-const POOLED_LOCK: Rival = Rival::rust(USUAL_LOCK.name, |url| Box::new(lock_in_a_pool(plain_url(url).to_owned())));
-const ROW_LOCK: Rival = Rival::rust("bare row lock", |url| Box::new(bare_row_lock(plain_url(url).to_owned())));
+const POOLED_LOCK: Rival =
+    Rival::rust(USUAL_LOCK.name, |url, tasks| Box::new(lock_in_a_pool(plain_url(url).to_owned(), tasks)));
+const ROW_LOCK: Rival = Rival::rust("bare row lock", |url, _| Box::new(bare_row_lock(plain_url(url).to_owned())));
 
-pub(crate) const RIVALS: Rivals =
-    Rivals { store: "MariaDB", one_key: &[USUAL_LOCK], many_keys: &[POOLED_LOCK, ROW_LOCK], in_overview: 1 };
+pub(crate) const RIVALS: Rivals = Rivals {
+    store: "MariaDB",
+    one_key: &[USUAL_LOCK],
+    many_keys: &[POOLED_LOCK, ROW_LOCK],
+    short_holds: &[POOLED_LOCK],
+    in_overview: 1,
+};
 
 const ROWS: &str =
     "CREATE TABLE IF NOT EXISTS bench_rows (name varbinary(255) PRIMARY KEY, until datetime(6) NOT NULL)";
@@ -86,11 +92,12 @@ fn is_deadlock<T>(result: &sqlx::Result<T>) -> bool {
     matches!(result, Err(sqlx::Error::Database(error)) if error.code().as_deref() == Some("40001"))
 }
 
-fn lock_in_a_pool(url: String) -> impl Subject {
+/// The lock belongs to a connection, so each task needs one.
+fn lock_in_a_pool(url: String, tasks: u32) -> impl Subject {
     subject(move || {
         let url = url.clone();
         async move {
-            let pool = Pool::<MySqlConnection>::connect(&url, sql_pool::LARGE).await?;
+            let pool = Pool::<MySqlConnection>::connect(&url, tasks as usize).await?;
             Ok(move |key: String| {
                 let pool = pool.clone();
                 async move {

@@ -14,10 +14,16 @@ use mongodb::bson::doc;
 /// The commands with which the locks read, write and wait.
 const COMMANDS: [&str; 4] = ["aggregate", "delete", "findAndModify", "getMore"];
 
-pub(crate) const RIVALS: Rivals =
-    Rivals { store: "MongoDB", one_key: &[USUAL_LOCK], many_keys: &[USUAL_LOCK], in_overview: 1 };
+pub(crate) const RIVALS: Rivals = Rivals {
+    store: "MongoDB",
+    one_key: &[USUAL_LOCK],
+    many_keys: &[USUAL_LOCK],
+    short_holds: &[USUAL_LOCK],
+    in_overview: 1,
+};
 
-const USUAL_LOCK: Rival = Rival::rust("distributed-lock", |url| Box::new(distributed_lock(plain_url(url).to_owned())));
+const USUAL_LOCK: Rival =
+    Rival::rust("distributed-lock", |url, _| Box::new(distributed_lock(plain_url(url).to_owned())));
 
 /// Without `directConnection`, the client would find the server's own address, and bypass a relay.
 async fn connect(url: &str) -> Result<Client> {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use tokio::sync::Mutex;
 
 const USUAL_LOCK: Rival =
-    Rival::rust("advisory lock", |url| Box::new(lock_on_one_connection(plain_url(url).to_owned())));
+    Rival::rust("advisory lock", |url, _| Box::new(lock_on_one_connection(plain_url(url).to_owned())));
 
 /// The client has no pool, which would add a ping to each use and a second connection.
 fn lock_on_one_connection(url: String) -> impl Subject {
@@ -38,11 +38,17 @@ fn lock_on_one_connection(url: String) -> impl Subject {
     })
 }
 
-const POOLED_LOCK: Rival = Rival::rust(USUAL_LOCK.name, |url| Box::new(lock_in_a_pool(plain_url(url).to_owned())));
-const ROW_LOCK: Rival = Rival::rust("bare row lock", |url| Box::new(bare_row_lock(plain_url(url).to_owned())));
+const POOLED_LOCK: Rival =
+    Rival::rust(USUAL_LOCK.name, |url, tasks| Box::new(lock_in_a_pool(plain_url(url).to_owned(), tasks)));
+const ROW_LOCK: Rival = Rival::rust("bare row lock", |url, _| Box::new(bare_row_lock(plain_url(url).to_owned())));
 
-pub(crate) const RIVALS: Rivals =
-    Rivals { store: "PostgreSQL", one_key: &[USUAL_LOCK], many_keys: &[POOLED_LOCK, ROW_LOCK], in_overview: 1 };
+pub(crate) const RIVALS: Rivals = Rivals {
+    store: "PostgreSQL",
+    one_key: &[USUAL_LOCK],
+    many_keys: &[POOLED_LOCK, ROW_LOCK],
+    short_holds: &[POOLED_LOCK],
+    in_overview: 1,
+};
 
 const ROWS: &str = "CREATE TABLE IF NOT EXISTS bench_rows (key text PRIMARY KEY, until timestamptz NOT NULL)";
 const INSERT: &str = "INSERT INTO bench_rows VALUES ($1, now() + interval '30 s') ON CONFLICT DO NOTHING";
@@ -79,11 +85,12 @@ fn bare_row_lock(url: String) -> impl Subject {
     })
 }
 
-fn lock_in_a_pool(url: String) -> impl Subject {
+/// The lock belongs to a connection, so each task needs one.
+fn lock_in_a_pool(url: String, tasks: u32) -> impl Subject {
     subject(move || {
         let url = url.clone();
         async move {
-            let pool = Pool::<PgConnection>::connect(&url, sql_pool::LARGE).await?;
+            let pool = Pool::<PgConnection>::connect(&url, tasks as usize).await?;
             Ok(move |key: String| {
                 let pool = pool.clone();
                 async move {

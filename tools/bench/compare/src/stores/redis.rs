@@ -1,4 +1,4 @@
-//! On Redis, the benchmark compares dlock with Redisson and rslock.
+//! On Redis, the benchmark compares dlock with Redisson, rslock and a bare `SET NX`.
 
 use crate::closures::subject;
 use crate::harness::{Rival, Rivals};
@@ -23,10 +23,15 @@ pub(crate) async fn clear(url: &str) -> Result<()> {
 
 const REDISSON: Rival = Rival::java("Redisson", "redisson");
 
-pub(crate) const RIVALS: Rivals =
-    Rivals { store: "Redis", one_key: &[REDISSON, RSLOCK], many_keys: &[REDISSON, RSLOCK], in_overview: 1 };
+pub(crate) const RIVALS: Rivals = Rivals {
+    store: "Redis",
+    one_key: &[REDISSON, RSLOCK],
+    many_keys: &[REDISSON, RSLOCK],
+    short_holds: &[REDISSON, SET_NX],
+    in_overview: 1,
+};
 
-const RSLOCK: Rival = Rival::rust("rslock", |url| Box::new(rslock(plain_url(url).to_owned())));
+const RSLOCK: Rival = Rival::rust("rslock", |url, _| Box::new(rslock(plain_url(url).to_owned())));
 
 fn rslock(url: String) -> impl Subject {
     subject(move || {
@@ -41,6 +46,35 @@ fn rslock(url: String) -> impl Subject {
                         guard.release().await;
                         Ok(())
                     })
+                }
+            })
+        }
+    })
+}
+
+const SET_NX: Rival = Rival::rust("bare SET NX", |url, _| Box::new(set_nx(plain_url(url).to_owned())));
+/// How long a bare `SET NX` pauses if its key is held.
+const PAUSE: Duration = Duration::from_millis(5);
+const DELETE_OWN: &str = "if redis.call('get', KEYS[1]) == ARGV[1] then redis.call('del', KEYS[1]) end";
+
+/// The least that a lock can do. It has no queue, no fencing token and no renewal.
+fn set_nx(url: String) -> impl Subject {
+    subject(move || {
+        let url = url.clone();
+        async move {
+            let connection = Client::open(url)?.get_multiplexed_async_connection().await?;
+            let delete_own = Arc::new(redis::Script::new(DELETE_OWN));
+            Ok(move |key: String| {
+                let mut connection = connection.clone();
+                let delete_own = delete_own.clone();
+                async move {
+                    let owner = uuid::Uuid::new_v4().to_string();
+                    let mut set = redis::cmd("SET");
+                    set.arg(&key).arg(&owner).arg("NX").arg("EX").arg(TTL.as_secs());
+                    while !set.query_async::<bool>(&mut connection).await? {
+                        tokio::time::sleep(PAUSE).await;
+                    }
+                    Ok(async move { Ok(delete_own.key(key).arg(owner).invoke_async(&mut connection).await?) })
                 }
             })
         }

@@ -10,8 +10,6 @@ use tokio::sync::{Mutex, mpsc};
 
 /// The connections of dlock's pool, and of a bare row lock's.
 pub(super) const SMALL: usize = 5;
-/// A lock that belongs to a connection needs one for each task.
-pub(super) const LARGE: usize = 50;
 /// How long a bare row lock pauses if its key is held.
 pub(super) const PAUSE: Duration = Duration::from_millis(5);
 
@@ -25,8 +23,8 @@ impl<C: Connection> Pool<C> {
         let (returned, idle) = mpsc::unbounded_channel();
         let pool = Arc::new(Self { returned, idle: Mutex::new(idle) });
         // More logins at once would overflow the listen queue of a server.
-        for _ in 0..size / SMALL {
-            let logins = futures_util::future::try_join_all((0..SMALL).map(|_| C::connect(url))).await?;
+        for numbers in Vec::from_iter(0..size).chunks(SMALL) {
+            let logins = futures_util::future::try_join_all(numbers.iter().map(|_| C::connect(url))).await?;
             logins.into_iter().for_each(|connection| pool.put(connection));
         }
         Ok(pool)

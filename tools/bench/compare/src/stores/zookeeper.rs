@@ -8,7 +8,8 @@ use tokio::net::TcpStream;
 
 const LOCKS: &[Rival] = &[Rival::java("Curator", "curator")];
 
-pub(crate) const RIVALS: Rivals = Rivals { store: "ZooKeeper", one_key: LOCKS, many_keys: LOCKS, in_overview: 1 };
+pub(crate) const RIVALS: Rivals =
+    Rivals { store: "ZooKeeper", one_key: LOCKS, many_keys: LOCKS, short_holds: LOCKS, in_overview: 1 };
 
 /// Counts the packets that the server received, including pings.
 pub(super) struct Packets(pub(super) String);
