@@ -110,13 +110,13 @@ async fn repeated_request_keeps_its_entry_and_replaces_the_entry_of_an_ended_ses
 
 #[tokio::test]
 async fn entry_is_withdrawn_while_the_database_is_full() {
-    let server = EtcdServer::start_with(&dlock_fixtures::EtcdOptions { quota: Some(1_000_000), ..Default::default() });
+    let server = EtcdServer::start_with(&dlock_fixtures::EtcdOptions { quota: Some(120_000), ..Default::default() });
     let store = store(&server).await;
     let (session, _) = store.open(Duration::from_secs(600)).await.unwrap();
     let [request, other, _] = requests();
     store.enqueue(&session, &request, false).await.unwrap();
-    let filler = "x".repeat(100_000);
-    while server.etcdctl().args(["put", "filler", &filler]).output().unwrap().status.success() {}
+    // This raises the alarm, but keeps the file below its quota. Above it, etcd 3.4.16 refuses every transaction.
+    assert!(!server.etcdctl().args(["put", "filler", &"x".repeat(120_000)]).output().unwrap().status.success());
     assert_eq!(store.enqueue(&session, &other, false).await.unwrap_err().effect(), dlock_core::Effect::Unknown);
     store.withdraw(&session, &request).await.unwrap();
     assert!(server.keys("dlock/").is_empty());

@@ -31,12 +31,12 @@ async fn stopped_server_is_unavailable() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn full_database_is_unavailable_and_the_error_says_what_to_do() {
-    let server = EtcdServer::start_with(&EtcdOptions { quota: Some(1_000_000), ..EtcdOptions::default() });
+    let server = EtcdServer::start_with(&EtcdOptions { quota: Some(120_000), ..EtcdOptions::default() });
     let (_, patient) = clients(&server.url()).await;
     let held = patient.lock("held").acquire().await.unwrap();
     let broken = patient.lock("broken").acquire().await.unwrap();
-    let filler = "x".repeat(100_000);
-    while server.etcdctl().args(["put", "filler", &filler]).output().unwrap().status.success() {}
+    // This raises the alarm, but keeps the file below its quota. Above it, etcd 3.4.16 refuses every transaction.
+    assert!(!server.etcdctl().args(["put", "filler", &"x".repeat(120_000)]).output().unwrap().status.success());
 
     let error = patient.lock("nobody-has-it").try_acquire().await.unwrap_err();
     assert!(error.is_retryable() && error.to_string().contains("--auto-compaction-retention"), "{}", error.chain());
