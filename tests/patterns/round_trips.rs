@@ -37,17 +37,27 @@ fn most_for_thousand_keys(name: &str, parameters: &str) -> usize {
 /// The relay adds up the requests and logins of all connections. A client's own thread sends what has gathered while
 /// the caller still adds to it, so the scheduler decides how many parallel requests one round trip has. On one thread
 /// and with the smallest pool, it decides less. A delay only adds requests, so the best of a few runs is the count.
+fn check_few_round_trips(name: &str, parameters: &str) {
+    assert!((0..4).any(|_| most_for_thousand_keys(name, parameters) <= 30), "{name}");
+}
+
 #[test]
-fn thousand_free_keys_take_a_few_round_trips() {
-    for (name, pool) in [("redis-volatile", ""), ("postgres", "&pool=2"), ("mariadb", "&pool=2")] {
-        let parameters = format!("own_thread=false{pool}");
-        assert!((0..4).any(|_| most_for_thousand_keys(name, &parameters) <= 30), "{name}");
+fn thousand_free_keys_take_a_few_round_trips_on_redis() {
+    check_few_round_trips("redis-volatile", "own_thread=false");
+}
+
+/// The short level has this count on simulated time, in the tests of dlock-core.
+#[test]
+#[ignore = "full: on a machine that stays busy, late replies split the batches of every run"]
+fn thousand_free_keys_take_a_few_round_trips_in_sql() {
+    for name in ["postgres", "mariadb"] {
+        check_few_round_trips(name, "own_thread=false&pool=2");
     }
 }
 
 #[test]
 fn thousand_free_keys_share_their_requests_on_the_clients_own_thread() {
-    for name in ["redis-volatile", "postgres"] {
+    for name in ["redis-volatile", "postgres", "mariadb"] {
         assert!(most_for_thousand_keys(name, "own_thread=true") <= 200, "{name}");
     }
 }

@@ -4,6 +4,7 @@
 #[path = "../support/mod.rs"]
 mod support;
 
+mod bulk;
 mod bursts;
 #[cfg(feature = "metrics")]
 mod counters;
