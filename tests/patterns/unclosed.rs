@@ -4,6 +4,7 @@ use dlock_fixtures::{PATIENT, Relay, Store, is_full, wait_until, with_parameters
 use dlocks::{Error, Locks, blocking};
 use std::cell::RefCell;
 use std::future::pending;
+use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -18,6 +19,7 @@ const KEY: &str = "DLOCK_UNCLOSED_KEY";
 const PROGRAM: &str = "DLOCK_UNCLOSED_PROGRAM";
 /// If this is set, the program's runtime has one thread.
 const CURRENT_THREAD: &str = "DLOCK_UNCLOSED_CURRENT_THREAD";
+const HAS_ITS_LOCKS: &str = "the program has its locks";
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// The programs that must leave nothing. Their number is odd, so that each gets both kinds of runtime.
@@ -129,8 +131,10 @@ fn hundred_clients_wait_together_for_a_store_that_is_down_and_a_forked_child_not
     let (server, url) = redis();
     let relay = Relay::to(server.port());
     let locks = blocking::connect(&url).unwrap();
-    let child = start(&relay.url(&url), "a", "100 clients and a fork", false);
-    wait_until("the program holds its locks", MINUTE, || entries(&locks, "a") == 101);
+    let mut child = start(&with_parameters(&relay.url(&url), "ttl=10m"), "a", "100 clients and a fork", false);
+    // The store shows the last lock before its reply has passed the relay.
+    assert_eq!(BufReader::new(child.stderr.as_mut().unwrap()).lines().next().unwrap().unwrap(), HAS_ITS_LOCKS);
+    assert_eq!(entries(&locks, "a"), 101);
     relay.cut();
     let began = Instant::now();
     let warnings = finish(child, "100 clients and a fork");
@@ -357,8 +361,9 @@ fn hundred_clients(url: &str, key: &str) {
         }
         guards
     });
+    eprintln!("{HAS_ITS_LOCKS}");
     end_of_input();
-    // The last lock only shows that the program has all the others.
+    // The last lock stays held, and so gets no warning.
     guards.drain(..100).for_each(drop);
     if let fork::Fork::Parent(child) = fork::fork().unwrap() {
         assert_eq!(fork::waitpid(child).unwrap(), 0);
