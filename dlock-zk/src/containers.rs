@@ -3,10 +3,10 @@
 //! The server removes them too, but by default only 10,000 a minute. It refuses to delete a folder that has a node, so
 //! no lock is at risk.
 
+use crate::deletions::delete_all;
 use crate::folders::READ_AT_ONCE;
 use dlock_core::backend::locked;
 use dlock_core::{Clock, Moment};
-use futures_util::future::join_all;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -90,25 +90,22 @@ impl Containers {
         for (folder, _) in folders {
             reader.add_get_data(folder)?;
         }
-        let mut removals = Vec::new();
+        let mut empty = Vec::new();
         for ((folder, zxid), found) in folders.iter().zip(reader.commit().await?) {
             match found {
                 MultiReadResult::Data { stat, .. } if stat.czxid == *zxid && stat.num_children > 0 => {}
-                MultiReadResult::Data { stat, .. } if stat.czxid == *zxid => {
-                    removals.push(self.remove(client, folder, *zxid))
-                }
+                MultiReadResult::Data { stat, .. } if stat.czxid == *zxid => empty.push((folder.as_str(), *zxid)),
                 _ => self.forget(folder, *zxid),
             }
         }
-        join_all(removals).await;
-        Ok(())
-    }
-
-    async fn remove(&self, client: &Client, folder: &str, zxid: i64) {
-        // After any other error, such as a missing permission, the server's own clean-up remains.
-        if client.delete(folder, None).await != Err(Zk::NotEmpty) {
-            self.forget(folder, zxid);
+        let paths: Vec<_> = empty.iter().map(|(folder, _)| *folder).collect();
+        for ((folder, zxid), deleted) in empty.into_iter().zip(delete_all(client, &paths).await) {
+            // After any other error, such as a missing permission, the server's own clean-up remains.
+            if deleted != Err(Zk::NotEmpty) {
+                self.forget(folder, zxid);
+            }
         }
+        Ok(())
     }
 
     fn forget(&self, folder: &str, zxid: i64) {

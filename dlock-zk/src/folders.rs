@@ -1,6 +1,7 @@
 //! Reads and changes the nodes in a lock's folder.
 
 use crate::config::Settings;
+use crate::deletions::has_deleted;
 use crate::error::{forbidden_root, from_zk, not_a_folder};
 use crate::names::{folder, queue};
 use dlock_core::__private::in_groups;
@@ -203,11 +204,7 @@ pub(crate) async fn create_root(client: &Client, settings: &Settings) -> Result<
 
 /// Deletes a node. Returns whether the node existed.
 pub(crate) async fn delete(client: &Client, entry: &QueueEntry) -> Result<bool> {
-    match client.delete(&entry.name, None).await {
-        Ok(()) => Ok(true),
-        Err(Zk::NoNode) => Ok(false),
-        Err(error) => Err(from_zk(error)),
-    }
+    has_deleted(client.delete(&entry.name, None).await)
 }
 
 /// Lists the children of a node, with all changes that were made before this call. A missing node has none.

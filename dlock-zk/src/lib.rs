@@ -6,6 +6,7 @@ mod config;
 mod connect;
 mod containers;
 mod counter;
+mod deletions;
 mod error;
 mod folders;
 mod hand_over;

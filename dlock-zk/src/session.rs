@@ -2,11 +2,13 @@
 
 use crate::clients::terminated;
 use crate::config::Settings;
+use crate::deletions::{Deletion, batcher};
 use crate::error::from_zk;
 use crate::folders::{check_format, read_folder};
 use crate::keep_alive::KeepAlive;
 use crate::names::queue;
 use crate::watches::Watches;
+use dlock_core::__private::{Batcher, Batching};
 use dlock_core::backend::session::{Queue, QueueEntry};
 use dlock_core::backend::{Cancel, locked};
 use dlock_core::{Clock, Error, ErrorKind, Moment, Result};
@@ -32,6 +34,7 @@ pub struct ZkSession {
     /// Set while the servers serve new sessions, but this one has no connection. If they still accept this session, the
     /// driver reconnects by then.
     reconnects_by: Mutex<Option<Moment>>,
+    deletions: Batcher<(), Deletion>,
     pub(crate) watches: Watches,
     pub(crate) keep_alive: KeepAlive,
 }
@@ -58,6 +61,7 @@ impl ZkSession {
             last_zxid: AtomicI64::new(0),
             forgotten: Cancel::new(),
             reconnects_by: Mutex::default(),
+            deletions: batcher(),
             watches,
             keep_alive,
         }
@@ -65,6 +69,11 @@ impl ZkSession {
 
     pub(crate) fn client(&self) -> Result<Arc<Client>> {
         locked(&self.client).clone().ok_or_else(|| from_zk(Zk::ClientClosed))
+    }
+
+    /// Returns whether the node existed.
+    pub(crate) async fn delete(&self, entry: &QueueEntry) -> Result<bool> {
+        self.deletions.send(Deletion { client: self.client()?, path: entry.name.clone() }, Batching::Welcome).await
     }
 
     pub(crate) fn record_creation(&self, zxid: i64) {

@@ -405,9 +405,8 @@ impl SessionStore for ZkStore {
     }
 
     async fn delete(&self, session: &ZkSession, entry: &QueueEntry) -> Result<bool> {
-        let client = session.client()?;
         self.containers.left(&entry.name);
-        delete(&client, entry).await
+        session.delete(entry).await
     }
 
     async fn withdraw(&self, session: &ZkSession, request: &Request) -> Result<()> {

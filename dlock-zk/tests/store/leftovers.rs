@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 use crate::support::{LIMIT, backend, client, eventually, nodes, raw, session_ids};
-use dlock_core::backend::{Attempt, LockBackend, Request};
+use dlock_core::backend::{Attempt, LockBackend, Release, Request};
 use dlock_core::{Clock, LockKey, Ttl};
 use dlock_fixtures::ZooKeeperServer;
 use std::sync::Arc;
@@ -155,4 +155,23 @@ async fn client_removes_only_the_empty_folders_that_it_has_created() {
     assert_eq!(left, ["foreign", "held", "replaced", "taken"]);
     taken.release().await.unwrap();
     held.release().await.unwrap();
+}
+
+#[tokio::test]
+async fn broken_lock_fails_alone_among_many_releases() {
+    use futures_util::future::try_join_all;
+    let server = ZooKeeperServer::start();
+    let url = format!("{}?{}", server.url(), dlock_fixtures::PATIENT);
+    let backend = dlock_zk::ZkBackend::connect(&url.parse().unwrap()).await.unwrap();
+    let raw = raw(&server).await;
+    let requests: Vec<_> = (0..250).map(|number| Request::new(LockKey::new(format!("k{number}")).unwrap())).collect();
+    let attempts = try_join_all(requests.iter().map(|request| backend.try_acquire(request))).await.unwrap();
+    let lease = |attempt| if let Attempt::Acquired(lease) = attempt { lease } else { panic!("the lock is free") };
+    let leases: Vec<_> = attempts.into_iter().map(lease).collect();
+    let broken = nodes(&raw).await.into_iter().find(|node| node.starts_with("/dlock/k120/")).unwrap();
+    raw.delete(&broken, None).await.unwrap();
+    let answer_by = Clock::system().now() + LIMIT;
+    let released = try_join_all(leases.iter().map(|lease| lease.release(answer_by))).await.unwrap();
+    assert_eq!(Vec::from_iter((0..250).filter(|number| released[*number] != Release::Released)), [120]);
+    assert_eq!(nodes(&raw).await, [""; 0]);
 }
