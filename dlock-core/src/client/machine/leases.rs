@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(super) struct Leases<L> {
-    all: BTreeMap<LeaseId, LeaseUse<L>>,
+    /// Most queues have one lease, and a node of the map has room for eleven values. So the values are boxed.
+    all: BTreeMap<LeaseId, Box<LeaseUse<L>>>,
     /// The leases that a failover may bring back. They wait here for their release, and count for nothing else.
     revoked: BTreeMap<LeaseId, RevokedLease<L>>,
     /// When each lease needs its next check.
@@ -96,7 +97,7 @@ impl<L: Clone> Leases<L> {
         self.next_id += 1;
         self.used_tokens = 0;
         let lease = LeaseUse { grant, passes_until: now + window, users: Vec::new(), renew_at, check_at: Moment::MAX };
-        self.all.insert(id, lease);
+        self.all.insert(id, Box::new(lease));
         id
     }
 
