@@ -1,7 +1,7 @@
 //! [`TakeArgs`]: the arguments of a statement that takes a lock, and the statements that do so without passing a gate
 //! (rule G5).
 
-use crate::batch::note_refusal;
+use crate::batch::{json_rows, note_refusal};
 use crate::dialect::Dialect;
 use crate::error::{Caller, no_row};
 use crate::lock_table::LockTable;
@@ -11,7 +11,8 @@ use crate::statements::inbox::Version;
 use crate::statements::reply::{Row, snapshot};
 use dlock_core::__private::gate::{Entered, Take, Visit};
 use dlock_core::{Clock, Effect, Moment, Result};
-use serde_json::{Value, json};
+use serde::Serialize;
+use std::collections::HashMap;
 
 pub(crate) struct TakeArgs<'a> {
     take: &'a Take,
@@ -50,18 +51,31 @@ impl<'a> TakeArgs<'a> {
         ]
     }
 
-    fn json(&self) -> Value {
-        json!({
-            "name": self.visit.key.as_str(),
-            "next": self.version,
-            "first_text": self.texts[0],
-            "second_text": self.texts[1],
-            "holders": self.label,
-            "expires": number(self.take.expires.0),
-            "further": self.further_tokens(),
-            "sent": number(self.take.sent.0),
-        })
+    fn row(&self) -> TakeRow<'_> {
+        TakeRow {
+            name: self.visit.key.as_str(),
+            next: self.version,
+            first_text: &self.texts[0],
+            second_text: &self.texts[1],
+            holders: &self.label,
+            expires: number(self.take.expires.0),
+            further: self.further_tokens(),
+            sent: number(self.take.sent.0),
+        }
     }
+}
+
+/// One row of the statement that takes many locks.
+#[derive(Serialize)]
+struct TakeRow<'a> {
+    name: &'a str,
+    next: i64,
+    first_text: &'a str,
+    second_text: &'a str,
+    holders: &'a str,
+    expires: i64,
+    further: i64,
+    sent: i64,
 }
 
 /// A record that dlock can't read is not idle, so the statement has not changed it.
@@ -88,12 +102,13 @@ pub(crate) async fn many<DB: Dialect>(
 ) -> Result<Vec<Result<Option<Entered<Version>>>>> {
     let sent = Clock::system().now();
     let answer_by = takes.iter().map(|(_, visit)| visit.answer_by).max().unwrap_or(sent);
-    let rows = Value::from_iter(takes.iter().map(|(take, visit)| TakeArgs::new(take, visit).json())).to_string();
+    let args: Vec<_> = takes.iter().map(|(take, visit)| TakeArgs::new(take, visit)).collect();
+    let rows = json_rows(args.iter().map(TakeArgs::row));
     let reply = table.connections.run(&table.sql.gate.take_many, &[Arg::Text(&rows)], answer_by).await;
     // On MySQL, the request has several statements, and those in front of a failed one stay in effect.
     let reply = reply.map_err(|error| table.explain(error, Caller::Store).with_effect(Effect::Unknown));
     let reply = reply.inspect_err(|error| note_refusal(table, error))?;
-    let row_of =
-        |visit: &Visit| reply.rows.iter().find(|row| row.key.as_deref() == Some(visit.key.as_str().as_bytes()));
+    let rows: HashMap<_, _> = reply.rows.iter().map(|row| (row.key.as_deref(), row)).collect();
+    let row_of = |visit: &Visit| rows.get(&Some(visit.key.as_str().as_bytes())).copied();
     Ok(takes.iter().map(|(_, visit)| entered(row_of(visit), sent)).collect())
 }

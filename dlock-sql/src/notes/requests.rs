@@ -1,12 +1,12 @@
 //! The reads and writes of notes that gather share statements, as those of locks do.
 
 use crate::batch::outcome::{Versions, WriteOutcome, write_outcomes};
-use crate::batch::{note_refusal, parts};
+use crate::batch::{json_rows, note_refusal, parts};
 use crate::dialect::Dialect;
 use crate::error::{driver_error, is_locked, no_row};
 use crate::lock_table::LockTable;
 use crate::statements::Arg;
-use crate::statements::columns::Columns;
+use crate::statements::columns::{Columns, WrittenRow};
 use crate::statements::reply::Row;
 use dlock_core::__private::Batchable;
 use dlock_core::{Clock, Effect, Error, ErrorKind, Moment, Result};
@@ -46,8 +46,8 @@ impl Read {
 }
 
 impl Write {
-    fn json(&self) -> Value {
-        Columns::default().row(&self.row.key, self.expected, self.next, &self.text)
+    fn json(&self) -> WrittenRow<'_> {
+        Columns::default().into_row(&self.row.key, self.expected, self.next, self.text.clone())
     }
 
     pub(super) async fn alone<DB: Dialect>(&self, table: &LockTable<DB>) -> Result<bool> {
@@ -68,7 +68,7 @@ impl Write {
 
 async fn read_together<DB: Dialect>(table: &LockTable<DB>, reads: Vec<&Read>) -> Result<Vec<Stored>> {
     let answer_by = reads.iter().map(|read| read.answer_by).max().unwrap_or(Moment::MAX);
-    let names = Value::from_iter(reads.iter().map(|read| read.json())).to_string();
+    let names = json_rows(reads.iter().map(|read| read.json()));
     let _turn = table.note_turns.wait(&Clock::system(), answer_by).await;
     let reply = table.run(&table.sql.read_many, &[Arg::Text(&names)], answer_by).await;
     let reply = reply.inspect_err(|error| note_refusal(table, error))?;
@@ -80,7 +80,7 @@ async fn read_together<DB: Dialect>(table: &LockTable<DB>, reads: Vec<&Read>) ->
 async fn write_together<DB: Dialect>(table: &LockTable<DB>, writes: &[Write]) -> Result<Vec<WriteOutcome>> {
     let answer_by = writes.iter().map(|write| write.row.answer_by).max().unwrap_or(Moment::MAX);
     let statement = if writes[0].expected.is_some() { &table.sql.update_many } else { &table.sql.insert_many };
-    let rows = Value::from_iter(writes.iter().map(Write::json)).to_string();
+    let rows = json_rows(writes.iter().map(Write::json));
     let turn = table.note_turns.wait(&Clock::system(), answer_by).await;
     let reply = table.write(statement, &[Arg::Text(&rows)], answer_by).await;
     drop(turn);

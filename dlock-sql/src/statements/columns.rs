@@ -3,7 +3,7 @@
 
 use super::Arg;
 use dlock_core::backend::record::Record;
-use serde_json::{Value, json};
+use serde::Serialize;
 
 #[derive(Debug, Default)]
 pub(crate) struct Columns {
@@ -12,6 +12,18 @@ pub(crate) struct Columns {
     /// The expiry time of the last lease, in microseconds since 1970 on the server's clock.
     pub(crate) expires: Option<i64>,
     pub(crate) last_token: i64,
+}
+
+/// One row of a statement that writes many.
+#[derive(Serialize)]
+pub(crate) struct WrittenRow<'a> {
+    name: &'a str,
+    expected: Option<i64>,
+    next: i64,
+    record: String,
+    holders: String,
+    expires: Option<i64>,
+    last_token: i64,
 }
 
 /// The maximum length of the list of holders, in bytes.
@@ -47,17 +59,9 @@ impl Columns {
         label.chars().map(|c| if c.is_control() { ' ' } else { c })
     }
 
-    /// One row of a statement that writes many.
-    pub(crate) fn row(&self, key: &str, expected: Option<i64>, next: i64, record: &str) -> Value {
-        json!({
-            "name": key,
-            "expected": expected,
-            "next": next,
-            "record": record,
-            "holders": self.holders,
-            "expires": self.expires,
-            "last_token": self.last_token,
-        })
+    pub(crate) fn into_row(self, name: &str, expected: Option<i64>, next: i64, record: String) -> WrittenRow<'_> {
+        let Self { holders, expires, last_token } = self;
+        WrittenRow { name, expected, next, record, holders, expires, last_token }
     }
 
     /// The arguments with which each write of one row begins.
