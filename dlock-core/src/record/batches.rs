@@ -18,6 +18,8 @@ pub(super) struct Batches<S: RecordStore> {
     pub(super) takes: Batcher<S, (Take, Visit)>,
     pub(super) renewals: Batcher<S, Write<S::Version>>,
     pub(super) reads_of_renewals: Batcher<S, Read>,
+    /// The reads of `inspect`, which have only the store's own time limit.
+    pub(super) unlimited_reads: Batcher<S, Read>,
 }
 
 impl<S: RecordStore> Batches<S> {
@@ -31,6 +33,7 @@ impl<S: RecordStore> Batches<S> {
             // A second batch would need a second connection, which a slow store may not open in time (rule K1).
             renewals: Batcher::with_slots(store, store.clock(), S::max_batch_size, 1),
             reads_of_renewals: Batcher::new(store, store.clock(), reads),
+            unlimited_reads: Batcher::new(store, store.clock(), reads),
         }
     }
 }

@@ -120,9 +120,15 @@ impl<S: RecordStore> RecordUpdater<S> {
         answer_by: Moment,
     ) -> Result<Snapshot<S::Version>> {
         let sent = self.clock.now();
-        let batcher = if is_urgent() { &self.batches.reads_of_renewals } else { &self.batches.reads };
         // A read without a time limit has the store's own, which may be shorter than those of the others.
-        let snapshot = match batcher.is_usable() && answer_by != Moment::MAX {
+        let batcher = if answer_by == Moment::MAX {
+            &self.batches.unlimited_reads
+        } else if is_urgent() {
+            &self.batches.reads_of_renewals
+        } else {
+            &self.batches.reads
+        };
+        let snapshot = match batcher.is_usable() {
             true => Box::pin(batcher.send(Read { key: key.clone(), answer_by }, batching)).await,
             false => self.clock.reply_by(answer_by, Effect::NotApplied, self.store.read(key, answer_by)).await,
         };

@@ -1,5 +1,6 @@
 //! Tests that a client's bursts leave room for its renewals, and delay no report of an outage (rule K5).
 
+mod listings;
 mod overload;
 
 use async_trait::async_trait;
