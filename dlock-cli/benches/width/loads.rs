@@ -1,7 +1,7 @@
 //! [`LOADS`]: the features whose cost may grow with a number of locks or jobs.
 
 use super::relay::{Cost, Relay};
-use dlock_fixtures::{PATIENT, Store, TestServer, needed, wait_until, with_parameters};
+use dlock_fixtures::{PATIENT, Store, TestServer, free_port, http, needed, wait_until, with_parameters};
 use dlocks::{JobOutcome, LockGuard, Locks};
 use futures_util::future::{join_all, try_join_all};
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -30,6 +30,7 @@ pub(crate) const LOADS: &[Load] = &[
     ("command-run", 1, run_command),
     ("command-ls", 10, ls),
     ("command-jobs", 2, jobs),
+    ("command-exporter", 2, scrape),
     ("command-cron", 5, cron),
     ("command-move", 3, switch),
 ];
@@ -196,13 +197,36 @@ fn jobs(world: &World, size: usize) -> Cost {
     world.command(&["jobs", "--json"], size)
 }
 
-struct Replica(Child);
+/// A command that runs until it is dropped.
+struct Daemon(Child);
 
-impl Drop for Replica {
+impl Daemon {
+    fn start(command: &mut Command) -> Self {
+        Self(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
+    }
+}
+
+impl Drop for Daemon {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
+}
+
+/// The first scrape, while all jobs are running. If that scrape gives up, the next one waits for the same read.
+fn scrape(world: &World, size: usize) -> Cost {
+    let locks = world.client(&world.near);
+    let _runs = world.each(size, |key| locks.job(key).begin());
+    let port = free_port();
+    world.relay.measure(|| {
+        let _exporter = Daemon::start(dlock(&world.far).args(["exporter", "--listen", &port.to_string()]));
+        let mut page = String::new();
+        wait_until("the store is up", LIMIT, || {
+            page = http(port, "GET /metrics").unwrap_or_default().1;
+            page.contains("\ndlock_store_up 1\n")
+        });
+        assert!(page.contains(&format!("\ndlock_store_jobs {size}\n")), "{page}");
+    })
 }
 
 /// One line was due an hour ago, while no replica was running.
@@ -213,10 +237,8 @@ fn cron(world: &World, size: usize) -> Cost {
     let late = format!("{} {} * * * touch {}\n", minutes % 60, minutes / 60 % 24, ran.display());
     let others: String = (1..size).map(|line| format!("0 0 29 2 * echo {line}\n")).collect();
     std::fs::write(&crontab, late + &others).unwrap();
-    let start = |dlock: &mut Command| {
-        dlock.args(["--prefix", "p", "cron"]).arg(&crontab).env("TZ", "UTC");
-        Replica(dlock.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
-    };
+    let start =
+        |dlock: &mut Command| Daemon::start(dlock.args(["--prefix", "p", "cron"]).arg(&crontab).env("TZ", "UTC"));
     let mut earlier = dlock(&world.near);
     earlier.env("LD_PRELOAD", needed("libfaketimeMT.so.1")).env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
     let replica = start(earlier.env("FAKETIME", "-7200"));

@@ -28,6 +28,9 @@ fn main() -> Result<(), String> {
     if loads.is_empty() {
         let import = Command::new("python3").args(["-c", "import dlocks"]).output();
         let has_python = import.is_ok_and(|import| import.status.success());
+        if !has_python {
+            eprintln!("skipping the Python loads, because python3 can't import dlocks; set PYTHONPATH to include them");
+        }
         loads.extend(LOADS.iter().filter(|(name, ..)| has_python || !name.starts_with("python")));
     }
     let millis = std::env::var("ROUND_TRIP_MS").map_or(Ok(20), |text| text.parse());

@@ -13,11 +13,12 @@ use std::time::Duration;
 const ROUND_TRIP: Duration = Duration::from_millis(200);
 
 #[test]
-#[ignore = "full: starts 30 servers, and needs a machine that is not overloaded"]
+#[ignore = "full: starts 35 servers, and needs a machine that is not overloaded"]
 fn independent_requests_go_out_together() {
     let limits = [
         ("async-any", 64, 25),
         ("command-jobs", 200, 45),
+        ("command-exporter", 200, 45),
         ("command-ls", 1_000, 70),
         ("command-cron", 500, 150),
         ("command-move", 300, 150),
@@ -28,8 +29,6 @@ fn independent_requests_go_out_together() {
             let (.., load) = LOADS.iter().find(|(other, ..)| *other == name).unwrap();
             let round_trips = load(&World::new(store, ROUND_TRIP), size).round_trips;
             println!("{name} on {store}: {round_trips} round trips");
-            // SQL reads each lock with a statement of its own, so its small pool sets the pace.
-            let limit = if (name, store) == ("command-jobs", "postgres") { 70 } else { limit };
             if round_trips > limit {
                 excesses.push((name, store, round_trips));
             }

@@ -124,7 +124,7 @@ pub(crate) fn bench(options: &Bench) -> TaskResult {
     std::fs::create_dir_all(&folder).map_err(at(&folder))?;
     let Bench { loopback, quick, only, against, .. } = options;
     if options.width {
-        width(options)
+        width(options, &folder)
     } else if *loopback || *quick || !only.is_empty() || against.is_some() {
         loopback::bench(options, &folder)
     } else {
@@ -133,16 +133,31 @@ pub(crate) fn bench(options: &Bench) -> TaskResult {
 }
 
 /// Runs the command's benchmark `width`, which starts its own servers.
-fn width(options: &Bench) -> TaskResult {
+fn width(options: &Bench, folder: &Path) -> TaskResult {
     let named: Vec<&str> = options.stores.iter().map(String::as_str).collect();
     let stores = if named.is_empty() { MAIN_STORES } else { &named };
     let rows =
         stores.iter().map(|store| loopback::row(store).ok_or(format!("--width needs a server; {store} has none")));
     let rows = rows.collect::<Result<Vec<_>, _>>()?;
     let programs = rows.iter().flat_map(|row| row.programs).copied();
-    provide_all(&programs.chain(["protoc", "libfaketimeMT.so.1"]).collect::<Vec<_>>())?;
+    provide_all(&programs.chain(["protoc", "libfaketimeMT.so.1", "python3"]).collect::<Vec<_>>())?;
     let mut bench = cargo(&["bench", "--locked", "-p", "dlock-cli", "--features", "full", "--bench", "width", "--"]);
-    run(bench.args(rows.iter().map(|row| row.name)).envs(AWS_VARIABLES))
+    run(bench.args(rows.iter().map(|row| row.name)).envs(AWS_VARIABLES).env("PYTHONPATH", python_package(folder)?))
+}
+
+/// Builds the checkout's Python package, and returns the folder that contains it.
+fn python_package(folder: &Path) -> TaskResult<PathBuf> {
+    run(&mut cargo(&["build", "--release", "--locked", "-p", "dlock-python", "--lib", "--features", "all-stores"]))?;
+    let parent = folder.join("python-package");
+    let package = parent.join("dlocks");
+    if package.exists() {
+        std::fs::remove_dir_all(&package).map_err(at(&package))?;
+    }
+    std::fs::create_dir_all(&parent).map_err(at(&parent))?;
+    run(Command::new("cp").arg("-R").arg(root().join("bindings/python/python/dlocks")).arg(&package))?;
+    let module = root().join("target/release/libdlock_python.so");
+    std::fs::copy(&module, package.join("_native.abi3.so")).map_err(at(&module))?;
+    Ok(parent)
 }
 
 /// Builds the comparison of a checkout, and returns the path of the program.
