@@ -43,10 +43,9 @@ _noted: dict[Block, tuple[_Owner, set[Key]]] = {}
 
 
 def running_loop() -> int | None:
-    try:
-        return id(asyncio.get_running_loop())
-    except RuntimeError:
-        return None
+    # Unlike `get_running_loop`, this raises no exception on a plain thread, where each block asks several times.
+    loop = asyncio._get_running_loop()
+    return None if loop is None else id(loop)
 
 
 def caller() -> int:
@@ -86,6 +85,11 @@ def forget(block: Block) -> None:
         for key in keys:
             if others := [other for other in owner.blocks.pop(key, ()) if other is not block]:
                 owner.blocks[key] = others
+
+
+def has_open_blocks() -> bool:
+    """Whether any thread or task of this process is in a block."""
+    return bool(_noted)
 
 
 def is_blocked(key: Key, *, is_blocking: bool, shared: bool = False, permits: int | None = None) -> bool:
