@@ -22,13 +22,18 @@ PROCESSES = 16
 SECONDS = 1.5
 
 
-def pair_micros(new_lock: NewLock) -> float:
+def pair_micros(new_lock: NewLock, clock: Callable[[], float] = time.perf_counter) -> float:
     """Returns the mean time to create, acquire and release a free lock."""
-    start = time.perf_counter()
+    start = clock()
     for _ in range(PAIRS):
         with new_lock():
             pass
-    return (time.perf_counter() - start) / PAIRS * 1e6
+    return (clock() - start) / PAIRS * 1e6
+
+
+def pair_cpu_micros(new_lock: NewLock) -> float:
+    """Like `pair_micros`, but returns the CPU time of all threads."""
+    return pair_micros(new_lock, time.process_time)
 
 
 def hand_overs_per_second(new_lock: NewLock) -> float:
@@ -67,7 +72,12 @@ def main() -> None:
         "redis-py": partial(server.lock, "bench/redis-py", timeout=30),
         "python-redis-lock": partial(redis_lock.Lock, server, "bench/python-redis-lock", expire=30),
     }
-    for measure, rival in ((pair_micros, "redis-py"), (hand_overs_per_second, "python-redis-lock")):
+    rivals: dict[Callable[[NewLock], float], str] = {
+        pair_micros: "redis-py",
+        pair_cpu_micros: "redis-py",
+        hand_overs_per_second: "python-redis-lock",
+    }
+    for measure, rival in rivals.items():
         rounds = [{name: measure(new_lock) for name, new_lock in libraries.items()} for _ in range(ROUNDS)]
         for name in libraries:
             figures = [one[name] for one in rounds]
