@@ -92,11 +92,6 @@ impl<T: Send + 'static> Assisted<T> {
         Poll::Ready(result.unwrap_or_else(|panic| resume_unwind(panic)))
     }
 
-    /// Lets the client's runtime begin the request, unless the caller does so in time.
-    pub(super) fn expect_poll(&self) {
-        self.signal.wake_by_ref();
-    }
-
     /// The caller has gone, so the client's runtime finishes the request, and drops its result.
     pub(super) fn leave(self, cleanup: Option<Cleanup>) {
         if let Some(cleanup) = cleanup {

@@ -92,13 +92,6 @@ impl<T: Send + 'static> Call<T> {
         self
     }
 
-    /// Like [`begin`](Self::begin), but the call also runs if the caller keeps it without polling it.
-    pub(crate) fn begin_soon(mut self) -> Self {
-        self.start();
-        self.running.iter().for_each(Assisted::expect_poll);
-        self
-    }
-
     fn start(&mut self) {
         if let Some(future) = self.future.take() {
             self.running = Some(Assisted::new(future, &self.calls));
