@@ -127,6 +127,18 @@ def test_call_on_a_pool_waits_for_the_block_of_an_earlier_call(url, locks):
         second.__exit__(None, None, None)
 
 
+def test_block_in_a_copy_of_the_context_is_the_callers_own(memory):
+    def work():
+        lock = memory.lock("k")
+        lock.acquire().release()
+        with ExitStack() as stack:
+            contextvars.copy_context().run(stack.enter_context, lock)
+            with pytest.raises(dlocks.Deadlock):
+                lock.acquire()
+
+    contextvars.Context().run(work)
+
+
 def test_task_is_refused_but_its_child_waits(memory):
     lock = memory.lock("k")
 

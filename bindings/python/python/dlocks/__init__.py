@@ -17,7 +17,8 @@ Forks:
 
 Signals:
     Ctrl-C, or a signal handler that raises, ends a wait within about 50 ms. A `with` statement frees its lock wherever
-    it is interrupted. `ExitStack` and `acquire` can't promise that.
+    it is interrupted. `ExitStack` and `acquire` can't promise that. An exception that is sent to another thread, such
+    as a worker's time limit, ends that thread's wait within two seconds.
 
 Shutdown:
     When the interpreter exits, spawned jobs, leaders and shards on threads see `held.is_stopping` and finish their

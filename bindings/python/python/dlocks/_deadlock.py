@@ -87,11 +87,6 @@ def forget(block: Block) -> None:
                 owner.blocks[key] = others
 
 
-def has_open_blocks() -> bool:
-    """Whether any thread or task of this process is in a block."""
-    return bool(_noted)
-
-
 def is_blocked(key: Key, *, is_blocking: bool, shared: bool = False, permits: int | None = None) -> bool:
     """Whether the lock can't be granted before one of the caller's own blocks has ended."""
     loop = running_loop() if is_blocking else None

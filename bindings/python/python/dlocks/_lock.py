@@ -112,7 +112,7 @@ class Acquirable(Context[H], Generic[H, G]):
         return self._connection.client().acquire(self._wanted, slot, self._deadlock_message(is_blocking=is_blocking))
 
     def _deadlock_message(self, *, is_blocking: bool) -> str | None:
-        if not _deadlock.has_open_blocks() or any(part.wait_at_most is not None for part in self._parts):
+        if any(part.wait_at_most is not None for part in self._parts):
             return None
         keys = self._keys()
         blocked = [
