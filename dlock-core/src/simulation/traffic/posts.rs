@@ -179,6 +179,24 @@ fn clients_that_cannot_post_lose_no_more_in_a_crowd() {
 }
 
 #[test]
+fn ticket_is_renewed_beside_clients_that_post() {
+    let near = Crowd { wait: millis(10), ..Crowd::new(8, 100, writer) };
+    let far = Crowd { wait: SECOND, round_trip: millis(50), ..Crowd::new(16, 20, writer) };
+    for (crowd, round_trip) in [(near, 10), (far, 50)] {
+        simulate(0, |site| async move {
+            let table = ItemTable::default();
+            let locks = distant(&site, &table, Poster::Posts, round_trip);
+            let ticket = writer(&locks).acquire().await.unwrap().into_ticket(600 * SECOND).await.unwrap();
+            Crowd { connect: Some(table.connect(&site, Poster::Posts)), ..crowd }.start(&site).await;
+            for _ in 0..20 {
+                locks.renew_ticket(&ticket, 900 * SECOND).await.unwrap();
+                site.clock.sleep(millis(100)).await;
+            }
+        });
+    }
+}
+
+#[test]
 fn user_without_the_right_is_warned_once_and_fails_no_call() {
     simulate(0, |site| async move {
         let table = ItemTable::default();
