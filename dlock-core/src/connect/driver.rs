@@ -377,7 +377,7 @@ pub(super) async fn read_pipes(url: &StoreUrl, answer_by: Moment) -> Result<Vec<
     Ok(pipes)
 }
 
-/// Only a client applies `prefix`. A backend of release 12 ignores it, so one that obeyed it would hold other locks.
+/// Only a client applies `prefix`. A backend that ignored it would hold other locks than such a client.
 pub(super) fn refuse_prefix(url: &StoreUrl) -> Result<()> {
     if url.spelling.is_prefix_handled || url.param("prefix").is_none_or(str::is_empty) {
         return Ok(());

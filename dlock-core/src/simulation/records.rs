@@ -203,7 +203,7 @@ pub(super) struct Records {
     pub(super) table: Arc<Mutex<Table>>,
     /// How far the clock of this connection's server is ahead.
     pub(super) clock_error: Duration,
-    /// Whether the client drops the inbox, as release 12 does.
+    /// Whether the client drops the inbox, as a user's wrapper of the store can.
     pub(super) ignores_inboxes: bool,
 }
 

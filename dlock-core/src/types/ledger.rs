@@ -316,7 +316,7 @@ impl Ledger {
     }
 
     /// Only the successes before this number may be missing from the ledger. `None` if it has them all. No field says
-    /// that the job has an archive, because release 12 would drop that field.
+    /// that the job has an archive, because a reader of format 1 may drop that field.
     pub(crate) fn archived_before(&self) -> Option<u64> {
         self.done_ids().nth(REMEMBERED_IDS - 1).map(|run| run.number)
     }
@@ -332,7 +332,7 @@ impl Ledger {
         self.runs.push(success);
     }
 
-    /// The archive's runs up to this number are forgotten. So one write forgets them all, also a write of release 12.
+    /// The archive's runs up to this number are forgotten. So one write forgets them all.
     pub(crate) fn forgotten_until(&self) -> u64 {
         self.forgotten_until.unwrap_or_else(|| self.last_forgotten())
     }

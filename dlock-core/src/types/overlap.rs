@@ -1,7 +1,7 @@
 //! How the ledger keeps the result of a crontab's line with `overlap`. It does no I/O.
 //!
 //! The start of such a run is its success, so that no replica repeats it. The command's own result comes later, and is
-//! stored in that success's detail. Release 12 would drop a new field, and refuse a new state.
+//! stored in that success's detail. A reader of format 1 would drop a new field, and refuse a new state.
 
 use super::ledger::{Ledger, Run};
 use crate::RunState;

@@ -1,6 +1,6 @@
 //! [`Refusals`]: the note that tells clients that their locks have left this store (rule M7). It does no I/O.
 //!
-//! It is not a part of the note of the switches, because release 12 drops unknown fields when it adds a switch.
+//! It is not a part of the note of the switches, because a client drops unknown fields when it adds a switch.
 
 use super::note::{MOVE_KEYS, Note, decode, encode};
 use crate::{Error, LockKey, Result};

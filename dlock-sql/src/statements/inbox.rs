@@ -1,4 +1,4 @@
-//! A record's inbox is the list `inbox` at the end of its text, which release 12 ignores (rule I1).
+//! A record's inbox is the list `inbox` at the end of its text, which a reader of the record ignores (rule I1).
 //!
 //! No label can look like the beginning of that list, because its quotes are escaped. Each text is one line, so a line
 //! break separates the texts.

@@ -1,7 +1,7 @@
 //! The parameters of database URLs, under the names of libpq, JDBC, SQLAlchemy, Prisma, Rails, Doctrine, and the
 //! drivers for Go and Node.
 
-/// These select the server or the table, so a store's own `connect` refuses them, as that of release 12 does.
+/// These select the server or the table, so a store's own `connect` refuses them.
 pub(crate) const SELECTING: &[&str] = &["dbname", "host", "options", "port", "schema", "socket"];
 
 pub(crate) const ALIASES: &[(&str, &str)] = &[

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The commit or the tag of the last release.
-pub(crate) const COMMIT: &str = "3d7fc341";
+pub(crate) const COMMIT: &str = "5c89097e";
 
 /// The unpacked files of the last release.
 pub(crate) struct LastRelease {

@@ -27,7 +27,7 @@ pub(super) enum Poster {
     Posts,
     /// It applies the posts of others, but the store refuses its own.
     LacksRight,
-    /// It drops the inbox, as release 12 does. As in SQL, a post still stops its write.
+    /// It drops the inbox, as a user's wrapper of the store can. As in SQL, a post still stops its write.
     Old,
 }
 

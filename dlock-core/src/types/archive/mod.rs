@@ -4,7 +4,7 @@
 //! page keeps its ids, and passes new ones to the four pages below it, whose names have one more digit. No id ever
 //! moves, so a crash between two writes loses nothing.
 //!
-//! Each page is stored as a [`Ledger`] without runs, because the listings of release 12 read every note as a ledger.
+//! Each page is stored as a [`Ledger`] without runs, so that a listing can read every note as a ledger.
 
 mod page;
 

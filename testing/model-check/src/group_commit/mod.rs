@@ -39,7 +39,7 @@ pub struct Posts {
     pub plot: Plot,
     /// How many posts may arrive a second time, at any later moment.
     pub duplicates: u8,
-    /// How often a client of release 12 may write the record, and drop the inbox.
+    /// How often a client without inboxes may write the record, and drop the inbox.
     pub old_writes: u8,
 }
 

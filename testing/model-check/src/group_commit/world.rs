@@ -35,7 +35,7 @@ pub enum Event {
     Throttle(usize),
     /// A copy of an answered post reaches the store.
     Duplicate,
-    /// A client of release 12 writes the record as it is.
+    /// A client without inboxes writes the record as it is.
     OldWrite,
     /// A second passes.
     Tick,

@@ -23,7 +23,6 @@ pub(super) fn breaks(release: &LastRelease) -> TaskResult<Vec<Break>> {
     let build = build_folder()?.join("lints");
     let is_documented = release.folder.join("documented");
     if !is_documented.exists() {
-        show_engines(release)?;
         document(release.cargo(DOC, &build), release)?;
         std::fs::write(&is_documented, "").map_err(at(&is_documented))?;
     }
@@ -32,14 +31,6 @@ pub(super) fn breaks(release: &LastRelease) -> TaskResult<Vec<Break>> {
     doc.env("CARGO_TARGET_DIR", &folder).env("CARGO_BUILD_BUILD_DIR", &build);
     document(doc, release)?;
     Ok(list(&release.sources, &release.folder)?.breaks_in(&list(&root(), &folder)?))
-}
-
-/// Release 12 hides two modules whose items `backend` exports, so rustdoc's JSON would lack those items. Later releases
-/// don't need this function.
-fn show_engines(release: &LastRelease) -> TaskResult {
-    let file = release.sources.join("dlock-core/src/lib.rs");
-    let source = std::fs::read_to_string(&file).map_err(at(&file))?;
-    std::fs::write(&file, source.replace("#[cfg_attr(doc, doc(hidden))]\n", "")).map_err(at(&file))
 }
 
 /// Runs `cargo doc`, so that it writes JSON.
