@@ -8,13 +8,15 @@ use crate::early_renewals::EarlyRenewals;
 use crate::error::{from_redis, no_answer, runtime_ended};
 use crate::protocol::server_info::Eviction;
 use crate::topology::releases::Releases;
-use dlock_core::backend::{WaiterNotifier, random_id};
+use dlock_core::backend::{SharedAttempt, WaiterNotifier, random_id};
 use dlock_core::{Clock, Effect, Moment, Result};
+use futures_util::FutureExt;
 use redis::Script;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
 
 pub(crate) struct Context {
     pub(crate) dialer: Dialer,
@@ -45,6 +47,8 @@ pub(crate) struct Context {
     has_met_volatile_policy: AtomicBool,
     pub(crate) has_advised_prefix: AtomicBool,
     pub(crate) is_closed: AtomicBool,
+    /// Fires when the connection is dropped, or `connect` ends without one.
+    pub(super) dropped: CancellationToken,
 }
 
 impl Context {
@@ -70,6 +74,7 @@ impl Context {
             has_met_volatile_policy: AtomicBool::new(false),
             has_advised_prefix: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
+            dropped: CancellationToken::new(),
         }
     }
 
@@ -107,13 +112,27 @@ impl Context {
         self.clock.now() + self.op_timeout
     }
 
-    /// Starts `work` on the client's runtime. The work continues if the returned future is dropped.
+    /// Starts `work` on the client's runtime. The work continues if the returned future is dropped, but ends with the
+    /// connection.
     pub(crate) fn detached<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
         &self,
         work: F,
     ) -> impl Future<Output = Result<T>> + Send + use<T, F> {
-        let task = self.runtime.spawn(work);
-        async move { task.await.unwrap_or_else(|_| Err(from_redis(runtime_ended()))) }
+        let dropped = self.dropped.clone();
+        let task = self.runtime.spawn(async move { dropped.run_until_cancelled(work).await });
+        async move { task.await.ok().flatten().unwrap_or_else(|| Err(from_redis(runtime_ended()))) }
+    }
+
+    /// Waits for the attempt in flight, or else starts `work` as the next one.
+    ///
+    /// The work gets a task, and `attempt` keeps only that task's handle. If it kept work that refers to its owner,
+    /// neither would be freed once the last caller has gone.
+    pub(crate) async fn join<T: Clone + Send + Sync + 'static>(
+        &self,
+        attempt: &SharedAttempt<Result<T>>,
+        work: impl Future<Output = Result<T>> + Send + 'static,
+    ) -> Result<T> {
+        attempt.join(|| self.detached(work).boxed()).await
     }
 
     /// Runs `work`, which changes no lock, until `answer_by`.

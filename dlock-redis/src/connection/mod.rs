@@ -38,6 +38,7 @@ use redis::Value;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use tokio_util::sync::DropGuard;
 use tokio_util::task::AbortOnDropHandle;
 
 /// What a client does if its user may not read a cluster's slot map.
@@ -71,6 +72,7 @@ pub(crate) struct Connection {
     servers: Servers,
     /// Repeats the recent releases after each failover.
     _repeater: AbortOnDropHandle<()>,
+    _ends_detached_work: DropGuard,
     /// The tasks that mark the end of the pauses for which `connect` has not waited.
     marks: Mutex<Vec<AbortOnDropHandle<()>>>,
 }
@@ -156,6 +158,7 @@ impl Connection {
     /// the user may run the commands.
     pub(crate) async fn open(context: Context, entry: Entry) -> Result<Self> {
         let context = Arc::new(context);
+        let _ends_detached_work = context.dropped.clone().drop_guard();
         let servers = context.within(context.answer_by(), Box::pin(find_servers(&context, entry))).await?;
         if context.protections.applies_at_connect {
             Box::pin(servers.admit(&context)).await?;
@@ -167,7 +170,7 @@ impl Connection {
         if context.protections.is_lazy && context.protections.applies_at_connect {
             marks.extend(servers.open_links().iter().filter_map(|link| link.pause.mark_later(link)));
         }
-        Ok(Self { context, servers, _repeater, marks: Mutex::new(marks) })
+        Ok(Self { context, servers, _repeater, _ends_detached_work, marks: Mutex::new(marks) })
     }
 
     /// Waits until the pauses that a lazy client has met at its start are marked as over. Otherwise, a pause would

@@ -213,7 +213,7 @@ impl Node {
     /// Gets a connection in the background. The returned future only waits for the result.
     fn join_attempt(self: &Arc<Self>) -> impl Future<Output = Result<Arc<Link>>> + Send + use<> {
         let this = self.clone();
-        self.context.detached(async move { this.attempt.join(|| this.clone().reconnect().boxed()).await })
+        self.context.detached(async move { this.context.join(&this.attempt, this.clone().reconnect().boxed()).await })
     }
 
     /// Opens a connection. If the server replies on the doubtful one first, the node keeps that connection.

@@ -181,7 +181,7 @@ impl Cluster {
     /// Reads the slot map again in the background. The returned future only waits for the result.
     pub(crate) fn refresh(self: &Arc<Self>) -> impl Future<Output = Result<()>> + Send + use<> {
         let this = self.clone();
-        self.context.detached(async move { this.refresh.join(|| this.clone().replace_map().boxed()).await })
+        self.context.detached(async move { this.context.join(&this.refresh, this.clone().replace_map().boxed()).await })
     }
 
     async fn replace_map(self: Arc<Self>) -> Result<()> {

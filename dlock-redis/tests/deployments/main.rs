@@ -3,6 +3,8 @@
 
 mod cluster;
 mod connections;
+#[cfg(target_os = "linux")]
+mod descriptors;
 mod eviction;
 mod example;
 mod format;
