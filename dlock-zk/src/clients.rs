@@ -1,22 +1,57 @@
 //! [`Clients`]: the settings for new sessions, and one session that has no locks.
 
 use crate::config::Settings;
-use dlock_core::Result;
-use std::sync::Arc;
+use dlock_core::{Clock, Moment, Result};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::Mutex;
 use zookeeper_client::{Client, SessionState, StateWatcher};
+
+/// Beside a session for locks, the spare session stays for this long after its last use. That covers the requests with
+/// which a job starts or ends.
+const IDLE: Duration = Duration::from_secs(2);
 
 pub(crate) struct Clients {
     pub(crate) settings: Settings,
     /// The longest session timeout that the servers allow.
     pub(crate) longest: Duration,
-    spare: Mutex<Option<Arc<Client>>>,
+    spare: Mutex<Option<Spare>>,
+}
+
+struct Spare {
+    client: Arc<Client>,
+    used_at: Moment,
+}
+
+impl Spare {
+    fn new(client: Client) -> Self {
+        Self { client: Arc::new(client), used_at: Clock::system().now() }
+    }
+
+    fn lend(&mut self) -> Arc<Client> {
+        self.used_at = Clock::system().now();
+        self.client.clone()
+    }
+
+    fn is_connected(&self) -> bool {
+        self.client.state() == SessionState::SyncConnected
+    }
+
+    fn is_idle_for(&self, time: Duration) -> bool {
+        Arc::strong_count(&self.client) == 1 && Clock::system().now() >= self.used_at + time
+    }
+
+    async fn close(self) {
+        let states = self.client.state_watcher();
+        drop(self);
+        terminated(states).await;
+    }
 }
 
 impl Clients {
-    pub(crate) fn new(settings: Settings, longest: Duration) -> Self {
-        Self { settings, longest, spare: Mutex::default() }
+    /// `first` has asked for the longest possible timeout, and becomes the spare session.
+    pub(crate) fn new(settings: Settings, first: Client) -> Self {
+        Self { settings, longest: first.session_timeout(), spare: Mutex::new(Some(Spare::new(first))) }
     }
 
     pub(crate) fn root(&self) -> &str {
@@ -27,26 +62,49 @@ impl Clients {
     /// clone is dropped, so a call that nobody polls could keep the locks of any other session.
     pub(crate) async fn spare(&self) -> Result<Arc<Client>> {
         let mut spare = self.spare.lock().await;
-        if let Some(client) = spare.as_ref().filter(|client| client.state() == SessionState::SyncConnected) {
-            return Ok(client.clone());
+        if let Some(spare) = spare.as_mut().filter(|spare| spare.is_connected()) {
+            return Ok(spare.lend());
         }
         // Servers that have lost their data accept a new session, but hang up on the old one until the driver gives it
         // up.
         match self.settings.connect(self.longest).await {
-            Ok(client) => Ok(spare.insert(Arc::new(client)).clone()),
-            Err(error) => match &*spare {
+            Ok(client) => Ok(spare.insert(Spare::new(client)).lend()),
+            Err(error) => match &mut *spare {
                 // The old session waits until a server is back.
-                Some(old) if !old.state().is_terminated() => Ok(old.clone()),
+                Some(old) if !old.client.state().is_terminated() => Ok(old.lend()),
                 _ => Err(self.settings.explain(error).await),
             },
         }
     }
 
+    fn take_spare_if_idle_for(&self, time: Duration) -> Option<Spare> {
+        self.spare.try_lock().ok()?.take_if(|spare| spare.is_connected() && spare.is_idle_for(time))
+    }
+
+    /// Closes an unused spare session before a session for locks is opened. Otherwise, clients that start together
+    /// would need twice their share of the server's `maxClientCnxns`.
+    pub(crate) async fn make_room(&self) {
+        if let Some(spare) = self.take_spare_if_idle_for(Duration::ZERO) {
+            let clock = Clock::system();
+            clock.timeout_at(clock.now() + self.settings.op_timeout / 10, spare.close()).await;
+        }
+    }
+
+    /// Closes the spare session whenever it is idle, until this session for locks ends. A client without such a session
+    /// keeps the spare one, which is then its only connection.
+    pub(crate) async fn close_idle_spares(clients: Weak<Self>, session: Weak<Client>) {
+        loop {
+            Clock::system().sleep(IDLE / 2).await;
+            match clients.upgrade() {
+                Some(clients) if session.strong_count() > 0 => drop(clients.take_spare_if_idle_for(IDLE)),
+                _ => return,
+            }
+        }
+    }
+
     pub(crate) async fn close(&self) {
         let Some(spare) = self.spare.lock().await.take() else { return };
-        let states = spare.state_watcher();
-        drop(spare);
-        terminated(states).await;
+        spare.close().await;
     }
 }
 

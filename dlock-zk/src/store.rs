@@ -60,7 +60,7 @@ pub type ZkBackend = SessionBackend<ZkStore>;
 /// ```
 ///
 /// Job histories and the state of moves are stored permanently: the entry `a/b` is the persistent node
-/// `/dlock/a%2Fb%note`. A client that uses them opens one more connection.
+/// `/dlock/a%2Fb%note`. While a client with locks uses them, it has one more connection.
 pub struct ZkStore {
     clients: Arc<Clients>,
     notes: Notes,
@@ -266,11 +266,11 @@ impl SessionStore for ZkStore {
             };
             // Check that the server supports `list_ephemerals`, which was added in ZooKeeper 3.6.
             client.list_ephemerals(&settings.root).await.map_err(from_zk)?;
-            Ok(client.session_timeout())
+            Ok(client)
         };
         let clock = Clock::system();
-        let longest = retry_connect(&clock, clock.now() + settings.op_timeout, is_no_leader, attempt).await?;
-        let clients = Arc::new(Clients::new(settings, longest));
+        let first = retry_connect(&clock, clock.now() + settings.op_timeout, is_no_leader, attempt).await?;
+        let clients = Arc::new(Clients::new(settings, first));
         Ok(Self {
             notes: Notes(clients.clone()),
             clients,
@@ -290,6 +290,7 @@ impl SessionStore for ZkStore {
         // The driver itself repeats refused connections. Fail before dlock-core takes that for an unanswered request
         // (rule K7).
         let connect = async {
+            self.clients.make_room().await;
             match settings.connect_for_locks(ttl).await {
                 Ok(client) => Ok(client),
                 Err(error) => Err(settings.explain(error).await),
@@ -308,9 +309,9 @@ impl SessionStore for ZkStore {
         }
         let watches = Watches::new(tokio::runtime::Handle::current(), self.must_poll.clone());
         let session = ZkSession::new(client, watches, KeepAlive::new(granted, self.clients.longest));
-        tokio::spawn(
-            self.containers.clone().sweep(Arc::downgrade(&session.client()?), self.clients.settings.op_timeout),
-        );
+        let client = Arc::downgrade(&session.client()?);
+        tokio::spawn(self.containers.clone().sweep(client.clone(), settings.op_timeout));
+        tokio::spawn(Clients::close_idle_spares(Arc::downgrade(&self.clients), client));
         Ok((session, granted))
     }
 

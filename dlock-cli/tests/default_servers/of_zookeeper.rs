@@ -81,6 +81,21 @@ fn expect_clean_end(mut holders: Vec<Child>) {
     }
 }
 
+#[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
+fn forty_commands_that_start_together_each_get_a_lock() {
+    let store = stock("zk").patient();
+    let start = |number| {
+        let mut command = store.dlock(&["run", "--try", &format!("k{number}"), "-c", "echo held >> $J; exec cat"]);
+        command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+    };
+    let mut holders: Vec<Child> = (0..40).map(start).collect();
+    wait_until("all commands have their locks, or one has failed", PATIENCE, || {
+        store.journal().lines().count() == 40 || holders.iter_mut().any(|holder| holder.try_wait().unwrap().is_some())
+    });
+    expect_clean_end(holders);
+}
+
 /// Runs new commands on free locks, one after the other, until each earlier lease has needed a renewal.
 fn run_commands_for_a_ttl(store: &TestStore, options: &[&str]) {
     let begun = Instant::now();

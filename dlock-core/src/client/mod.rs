@@ -146,10 +146,13 @@ impl Client {
         let lazy = self.lazy.clone();
         self.store.calls.call(async move {
             store.check_open()?;
-            match lazy {
-                Some(lazy) => lazy.connected().await.map(drop),
-                None => Ok(()),
+            if let Some(lazy) = lazy.filter(|lazy| !lazy.is_connected()) {
+                lazy.connected().await?;
+                // At the first grant, this read would cost ZooKeeper a second connection. After a failure, the client
+                // reads the note then (rule M7).
+                let _is_known = store.read_refusal(store.clock.now() + store.settings.op_timeout / 5).await.is_ok();
             }
+            Ok(())
         })
     }
 

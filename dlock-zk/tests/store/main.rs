@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod busy_lock;
+mod connections;
 mod ensemble;
 mod hand_over;
 mod inspect;

@@ -1,0 +1,106 @@
+//! Many clients on one machine share the server's limit of connections.
+
+use crate::support::{LIMIT, eventually};
+use dlock_core::{JobOutcome, Locks, Registry};
+use dlock_fixtures::{PATIENT, Relay, ZooKeeperServer};
+use futures_util::future::{join_all, try_join_all};
+use std::time::Duration;
+use tokio::sync::Barrier;
+use tokio::time::timeout;
+
+/// The limit is ZooKeeper's default.
+fn start() -> ZooKeeperServer {
+    ZooKeeperServer::start_with("maxClientCnxns=60")
+}
+
+async fn connect(url: &str, parameters: &str) -> dlock_core::Result<Locks> {
+    Registry::new().with(dlock_zk::driver()).connect(&format!("{url}?{PATIENT}{parameters}")).await
+}
+
+/// Leaves out the connection that asks.
+fn connections(server: &ZooKeeperServer) -> u64 {
+    server.metric("zk_num_alive_connections") - 1
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn forty_clients_that_start_together_each_get_a_lock() {
+    let server = start();
+    for parameters in ["", "&lazy=true"] {
+        let lock = async |number| {
+            let locks = connect(&server.url(), parameters).await?;
+            let guard = locks.lock(format!("k{number}")).try_acquire().await?.expect("the lock is free");
+            Ok::<_, dlock_core::Error>((locks, guard))
+        };
+        let holders = try_join_all((0..40).map(lock)).await.expect(parameters);
+        eventually("each holder has one connection", async || connections(&server) == 40).await;
+        try_join_all(holders.iter().map(|(locks, _)| locks.close())).await.unwrap();
+        eventually("no connection is left", async || connections(&server) == 0).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn twenty_five_clients_run_jobs_at_once_and_then_keep_one_connection_each() {
+    let server = start();
+    let url = server.url();
+    let clients = try_join_all((0..25).map(|_| connect(&url, ""))).await.unwrap();
+    let all_run = Barrier::new(clients.len());
+    let work = async || {
+        all_run.wait().await;
+        Ok::<_, dlock_core::Error>(())
+    };
+    for id in ["first", "second"] {
+        let run = async |(number, locks): (usize, &Locks)| {
+            locks.job(format!("k{number}")).once_for(id).run(async |_| work().await).await.unwrap()
+        };
+        let outcomes = timeout(2 * LIMIT, join_all(clients.iter().enumerate().map(run))).await.unwrap();
+        assert!(outcomes.iter().all(|outcome| *outcome == JobOutcome::Ran(())));
+        eventually("each client has one connection", async || connections(&server) == 25).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn job_that_outlasts_the_session_for_notes_records_its_success() {
+    let server = start();
+    let locks = connect(&server.url(), "").await.unwrap();
+    let job = locks.job("report").once_for("1");
+    let outcome = job.run(async |_| {
+        eventually("only the lock has a connection", async || connections(&server) == 1).await;
+        Ok::<_, dlock_core::Error>(())
+    });
+    assert_eq!(outcome.await.unwrap(), JobOutcome::Ran(()));
+    let other = connect(&server.url(), "").await.unwrap();
+    assert!(other.job("report").once_for("1").done().await.unwrap().is_some());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn forty_one_replicas_that_start_together_get_their_shares() {
+    let server = start();
+    let spawn = async |number| {
+        let locks = connect(&server.url(), "").await?;
+        let shards = locks.shards("orders", 82).spawn(format!("replica-{number}"), |_, _| std::future::pending());
+        Ok::<_, dlock_core::Error>((locks, shards))
+    };
+    let replicas = try_join_all((0..41).map(spawn)).await.unwrap();
+    let shared = async {
+        while !replicas.iter().all(|(_, shards)| shards.owned().len() == 2) {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    timeout(2 * LIMIT, shared).await.expect("each replica has its share");
+}
+
+/// A new session would cost each look three more round trips, and the server two writes.
+#[tokio::test(flavor = "multi_thread")]
+async fn client_without_locks_opens_only_one_connection() {
+    let server = start();
+    let relay = Relay::to(server.port());
+    let locks = connect(&relay.url(&server.url()), "").await.unwrap();
+    locks.inspect("k").await.unwrap();
+    // Meanwhile, a client with locks closes its idle session.
+    let other = connect(&server.url(), "").await.unwrap();
+    let _guard = other.lock("k").acquire().await.unwrap();
+    other.job("report").history().await.unwrap();
+    eventually("each client has one connection", async || connections(&server) == 2).await;
+    locks.job("report").history().await.unwrap();
+    assert_eq!(relay.connections(), 1);
+}
