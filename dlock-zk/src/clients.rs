@@ -4,7 +4,7 @@ use crate::config::Settings;
 use dlock_core::{Clock, Moment, Result};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, OnceCell};
 use zookeeper_client::{Client, SessionState, StateWatcher};
 
 /// Beside a session for locks, the spare session stays for this long after its last use. That covers the requests with
@@ -15,6 +15,8 @@ pub(crate) struct Clients {
     pub(crate) settings: Settings,
     /// The longest session timeout that the servers allow.
     pub(crate) longest: Duration,
+    /// The servers allow this session timeout. It is their shortest, unless they allow less than the usual 4 s.
+    pub(crate) shortest: OnceCell<Duration>,
     spare: Mutex<Option<Spare>>,
 }
 
@@ -51,7 +53,8 @@ impl Spare {
 impl Clients {
     /// `first` has asked for the longest possible timeout, and becomes the spare session.
     pub(crate) fn new(settings: Settings, first: Client) -> Self {
-        Self { settings, longest: first.session_timeout(), spare: Mutex::new(Some(Spare::new(first))) }
+        let longest = first.session_timeout();
+        Self { settings, longest, shortest: OnceCell::new(), spare: Mutex::new(Some(Spare::new(first))) }
     }
 
     pub(crate) fn root(&self) -> &str {

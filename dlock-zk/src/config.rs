@@ -164,6 +164,12 @@ impl Settings {
         client
     }
 
+    /// After a silence, the driver shuffles the hosts, and may wait for the same server again. The rest of this time is
+    /// for its coarse timer, and for the new connection.
+    pub(crate) fn time_to_change_servers(&self, ttl: Duration) -> Duration {
+        if self.servers.len() > 1 { patience_with_one_of_several(ttl, self.op_timeout) / 2 * 5 } else { Duration::ZERO }
+    }
+
     /// Converts the error of a failed attempt to connect.
     pub(crate) async fn explain(&self, error: zookeeper_client::Error) -> Error {
         let cause = if error == zookeeper_client::Error::NoHosts { self.ask_why().await } else { None };
@@ -201,8 +207,7 @@ fn patience_with_only_server(ttl: Duration, op_timeout: Duration) -> Duration {
 }
 
 /// A slow disk makes every server silent, also while it opens a session, so the client waits for most of `op_timeout`.
-/// The rest lets a new client try a second server. After a silence, the driver shuffles the hosts, and may wait for the
-/// same server again. Both waits must fit into the two thirds of the TTL that a session has before its keep-alive.
+/// The rest lets a new client try a second server. [`Settings::time_to_change_servers`] must fit into half of the TTL.
 fn patience_with_one_of_several(ttl: Duration, op_timeout: Duration) -> Duration {
     (op_timeout * 2 / 3).min(ttl / 5).max(*CONNECTION_TIMEOUT_RANGE.start()).min(connection_timeout(ttl, op_timeout))
 }

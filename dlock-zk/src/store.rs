@@ -308,7 +308,7 @@ impl SessionStore for ZkStore {
             return Err(Error::new(ErrorKind::InvalidConfig, message));
         }
         let watches = Watches::new(tokio::runtime::Handle::current(), self.must_poll.clone());
-        let session = ZkSession::new(client, watches, KeepAlive::new(granted, self.clients.longest));
+        let session = ZkSession::new(client, watches, KeepAlive::new(granted));
         let client = Arc::downgrade(&session.client()?);
         tokio::spawn(self.containers.clone().sweep(client.clone(), settings.op_timeout));
         tokio::spawn(Clients::close_idle_spares(Arc::downgrade(&self.clients), client));
@@ -321,11 +321,15 @@ impl SessionStore for ZkStore {
 
     async fn keep_alive(&self, session: &ZkSession) -> Result<()> {
         self.clients.settings.reload();
-        session.keep_alive.send(&*session.client()?, self.clients.root()).await
+        session.keep_alive.send(&*session.client()?, &self.clients).await
     }
 
     fn confirmation_delay(&self, session: &ZkSession) -> Option<Duration> {
-        session.keep_alive.confirmation_delay()
+        session.keep_alive.confirmation_delay(&self.clients)
+    }
+
+    fn time_to_change_servers(&self, ttl: Duration) -> Duration {
+        self.clients.settings.time_to_change_servers(ttl)
     }
 
     async fn confirm(&self, session: &ZkSession) -> Result<()> {

@@ -112,9 +112,16 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
 
     // Rule V6.
     /// Succeeds only if a quorum of the servers still has the session, and has learned of its earlier keep-alives: see
-    /// [`confirmation_delay`](Self::confirmation_delay).
+    /// [`confirmation_delay`](Self::confirmation_delay). After a failure, dlock repeats the call without a new
+    /// keep-alive.
     async fn confirm(&self, _session: &Self::Session) -> Result<()> {
         Ok(())
+    }
+
+    /// How long the driver may need to move a session with this TTL away from a silent server. If that is more than a
+    /// third of the TTL, dlock sends up to twelve keep-alives per TTL, so that holders still have a third left.
+    fn time_to_change_servers(&self, _ttl: Duration) -> Duration {
+        Duration::ZERO
     }
 
     /// Resolves as soon as the client knows that the store has ended the session. Resolves immediately if an earlier

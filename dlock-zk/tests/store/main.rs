@@ -7,6 +7,7 @@ mod ensemble;
 mod hand_over;
 mod inspect;
 mod interop;
+mod keep_alives;
 mod leftovers;
 mod permits;
 mod refusals;

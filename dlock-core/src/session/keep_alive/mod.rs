@@ -66,16 +66,27 @@ async fn send<S: SessionStore>(session: &OpenSession<S>, keep_alive: Option<Unco
     }
 }
 
-/// Sends three keep-alives per TTL, or up to nine if they need a confirmation. Returns once the deadline has passed.
+/// When a keep-alive must begin, so that a change of servers leaves a third of the TTL, in which `dlock run` would end
+/// its command. A keep-alive that begins at `too_late` counts only at the deadline.
+fn before_a_change_of_servers<S: SessionStore>(session: &OpenSession<S>, too_late: Moment, now: Moment) -> Moment {
+    (too_late - session.ttl / 3 - session.store.time_to_change_servers(session.ttl)).max(now + session.ttl / 12)
+}
+
+/// Sends three keep-alives per TTL, or more if they need a confirmation. Returns once the deadline has passed.
 async fn renew<S: SessionStore>(session: &OpenSession<S>, log: &OutageLog) {
     let clock = &session.clock;
     let schedule = RenewalSchedule { validity: session.ttl, op_timeout: session.op_timeout };
+    let next = |too_late: Moment, now: Moment, is_in_use: bool| {
+        let usual = schedule.next(too_late, now);
+        if is_in_use { usual.min(before_a_change_of_servers(session, too_late, now)) } else { usual }
+    };
     let delay = session.store.confirmation_delay(&session.handle).unwrap_or_default();
-    let mut due = schedule.next(session.deadline.at() - delay, clock.now());
+    // The call that has opened the session is about to use it.
+    let mut due = next(session.deadline.at() - delay, clock.now(), true);
     let mut attempts = FuturesUnordered::new();
-    let attempt = |deadline: Moment, keep_alive| async move { (deadline, send(session, keep_alive).await) };
+    let attempt = |deadline: Moment, keep_alive| async move { (deadline, keep_alive, send(session, keep_alive).await) };
     loop {
-        let ended = tokio::select! {
+        let ended: Option<(Moment, Option<Unconfirmed>, Result<Achieved>)> = tokio::select! {
             biased;
             Some(ended) = attempts.next() => Some(ended),
             () = clock.sleep_until(due.min(session.deadline.at())) => None,
@@ -85,7 +96,13 @@ async fn renew<S: SessionStore>(session: &OpenSession<S>, log: &OutageLog) {
         if now >= deadline {
             return;
         }
-        due = match ended {
+        // A new keep-alive would have to wait for its own confirmation (rule V6).
+        if let Some((_, Some(keep_alive), Err(_))) = ended
+            && keep_alive.until > deadline
+        {
+            attempts.push(attempt(deadline, Some(Unconfirmed { due: schedule.retry_at(deadline, now), ..keep_alive })));
+        }
+        due = match ended.map(|(before, _, achieved)| (before, achieved)) {
             // A slow reply still counts, but further attempts begin before the deadline (rule K1).
             None => {
                 attempts.push(attempt(deadline, None));
@@ -93,12 +110,12 @@ async fn renew<S: SessionStore>(session: &OpenSession<S>, log: &OutageLog) {
             }
             Some((_, Ok(Achieved::Renewed))) => {
                 log.count_success();
-                schedule.next(deadline, now)
+                next(deadline, now, session.is_in_use())
             }
             // The next keep-alive begins early, so that its confirmation leaves as much time for an outage.
             Some((_, Ok(Achieved::Answered(keep_alive)))) => {
                 attempts.push(attempt(deadline, Some(keep_alive)));
-                schedule.next(keep_alive.until - keep_alive.due.since(now), now)
+                next(keep_alive.until - keep_alive.due.since(now), now, session.is_in_use())
             }
             Some((_, Ok(Achieved::Confirmed))) => {
                 log.count_success();

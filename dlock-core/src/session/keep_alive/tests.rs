@@ -25,6 +25,10 @@ struct State {
     ended_sessions: HashSet<i64>,
     /// Whether the store ignores keep-alives and requests to open a session.
     is_silent: bool,
+    /// If it is set, keep-alives need a confirmation, and the client needs half of the TTL to change servers.
+    confirmation_delay: Option<Duration>,
+    /// Each one fails the keep-alives and confirmations in flight.
+    lost_connections: usize,
     fails_to_end: bool,
     /// Whether the store refuses keep-alives and requests to end a session.
     refuses: bool,
@@ -132,12 +136,25 @@ impl SessionStore for FakeStore {
     async fn keep_alive(&self, session: &i64) -> Result<()> {
         self.change(|state| state.requests.push("keep_alive"));
         self.0.borrow().check_rights()?;
+        self.confirm(session).await
+    }
+
+    fn confirmation_delay(&self, _: &i64) -> Option<Duration> {
+        self.0.borrow().confirmation_delay
+    }
+
+    async fn confirm(&self, session: &i64) -> Result<()> {
         let mut states = self.0.subscribe();
-        let state = states.wait_for(|state| !state.is_silent).await.unwrap();
-        match state.ended_sessions.contains(session) {
-            true => Err(Error::new(ErrorKind::Unavailable, "there is no such session")),
+        let lost = states.borrow().lost_connections;
+        let state = states.wait_for(|state| !state.is_silent || state.lost_connections > lost).await.unwrap();
+        match state.lost_connections > lost || state.ended_sessions.contains(session) {
+            true => Err(Error::new(ErrorKind::Unavailable, "the connection or the session has ended")),
             false => Ok(()),
         }
+    }
+
+    fn time_to_change_servers(&self, ttl: Duration) -> Duration {
+        if self.0.borrow().confirmation_delay.is_some() { ttl / 2 } else { Duration::ZERO }
     }
 
     async fn ended(&self, session: &i64) {
@@ -358,6 +375,55 @@ async fn outage_is_one_warning_and_none_for_a_session_without_locks() {
         assert!(store.0.borrow().count("keep_alive") > 10);
         assert_eq!(crate::simulation::events::warnings().len(), usize::from(is_held));
     }
+}
+
+/// Lets the session's task run after each twentieth of a second. Returns the least time that the lease had left.
+async fn pass(clock: &Clock, time: Duration, lease: &dyn Lease) -> Duration {
+    let end = clock.now() + time;
+    let mut least = Duration::MAX;
+    while clock.now() < end {
+        tokio::time::sleep(TTL).await;
+        clock.advance(Duration::from_millis(50));
+        least = least.min(lease.deadline().at().since(clock.now()));
+    }
+    least
+}
+
+async fn hold_with_confirmations(ttl: Duration) -> (FakeStore, Clock, SessionBackend<FakeStore>, Arc<dyn Lease>) {
+    let store = FakeStore::new();
+    store.change(|state| state.confirmation_delay = Some(Duration::from_millis(1_200)));
+    let clock = Clock::manual();
+    let backend = SessionBackend::new(store.clone(), clock.clone(), Duration::from_secs(5));
+    let lease = try_acquire(&backend, &request("a").with_ttl(Ttl::new(ttl).unwrap())).await;
+    (store, clock, backend, lease)
+}
+
+/// ZooKeeper's driver gives a silent server up after a fifth of the TTL, and may then wait for the same one again.
+#[tokio::test(start_paused = true)]
+async fn change_of_servers_leaves_a_third_of_the_ttl() {
+    for ttl in [10, 15, 20].map(Duration::from_secs) {
+        for start in (0..60).map(|tenths| Duration::from_millis(100) * tenths) {
+            let (store, clock, _backend, lease) = hold_with_confirmations(ttl).await;
+            pass(&clock, start, &*lease).await;
+            store.change(|state| state.is_silent = true);
+            pass(&clock, ttl * 9 / 40, &*lease).await;
+            store.change(|state| state.lost_connections += 1);
+            pass(&clock, ttl / 5, &*lease).await;
+            store.change(|state| state.is_silent = false);
+            let least = pass(&clock, ttl / 2, &*lease).await;
+            assert!(least > ttl / 3, "{least:?} of {ttl:?} after a silence from {start:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn session_without_locks_does_not_prepare_for_a_change_of_servers() {
+    let ttl = Duration::from_secs(15);
+    let (store, clock, _backend, lease) = hold_with_confirmations(ttl).await;
+    lease.release(clock.now() + ttl).await.unwrap();
+    pass(&clock, 2 * ttl, &*lease).await;
+    let count = store.0.borrow().count("keep_alive");
+    assert!((6..=10).contains(&count), "{count} keep-alives");
 }
 
 #[tokio::test]
