@@ -2,8 +2,8 @@
 #![allow(clippy::unwrap_used)]
 
 mod attempts;
-#[cfg(feature = "calendar")]
 mod cancelled;
+#[cfg(feature = "calendar")]
 mod changes;
 #[cfg(feature = "calendar")]
 mod deployments;
