@@ -81,7 +81,13 @@ impl Held {
         Ok(self.wait_unless_lost(self.first()?.resigning(), limit))
     }
 
+    /// For the package's own code. It does not make a job's run an interruption.
     fn is_stopping(&self) -> bool {
+        self.each().any(dlocks::__private::is_asked_to_stop)
+    }
+
+    /// Like `is_stopping`, for the work. After `true`, a job's run counts as interrupted.
+    fn see_stop(&self) -> bool {
         self.each().any(dlocks::Held::is_stopping)
     }
 

@@ -193,7 +193,8 @@ def test_work_with_a_thread_pool_needs_a_stop_before_the_exit(
         begun = threading.Event()
         def work(held):
             begun.set()
-            held.stopping()
+            # Unlike `held.stopping()`, this wait leaves the run a success.
+            eventually(held._held.is_stopping)
             with ThreadPoolExecutor() as pool:
                 pool.submit(print).result()
         job = locks.job("k", once_for="1").spawn(work)

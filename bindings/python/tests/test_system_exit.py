@@ -159,16 +159,48 @@ def test_exit_after_a_request_to_stop_leaves_the_work_to_the_standby(locks, pyth
     (tmp_path / "stop").touch()
     # The Rust library logs the outcome of each interrupted run.
     (warning,) = [line for line in errors_of(process).splitlines() if not line.startswith("the job was cancelled")]
-    assert "finished work must return, and unfinished work must raise" in warning
+    assert "finished work must return" in warning
     eventually(lambda: job.history().last_success)
     standby.stop()
     assert (len(done), states(job)) == (20, ["cancelled", "succeeded"])
 
 
-def test_work_that_returns_after_a_request_to_stop_is_done(locks, python, tmp_path):
-    process = python(batches("return") + STOP)
+POLLING = batches("return").replace("held.stopping()", "while not held.is_stopping: time.sleep(0.01)")
+
+
+@pytest.mark.parametrize(
+    "program",
+    [
+        pytest.param(batches("return") + STOP, id="stopping"),
+        pytest.param(POLLING + STOP, id="is_stopping"),
+        pytest.param(POLLING + END_OF_PROGRAM, id="end of the program"),
+        pytest.param(batches("return", "async ") + STOP_ASYNC, id="asyncio"),
+    ],
+)
+def test_work_that_returns_after_it_has_seen_the_stop_is_interrupted(locks, python, tmp_path, program):
+    process = python(program, "import time")
     assert process.stdout.readline() == "ready\n"
     (tmp_path / "stop").touch()
+    assert "seen the request to stop" in errors_of(process)
+    assert states(locks.job("k")) == ["cancelled"]
+
+
+@pytest.mark.parametrize("work", ["work", "lambda held: work(held)", "lambda held: asyncio.run(work(held))"])
+def test_work_that_has_not_seen_the_stop_is_done(locks, python, work):
+    # The package itself looks at the request while it waits for a returned coroutine.
+    process = python(f"""
+        begun = threading.Event()
+        async def work(held):
+            begun.set()
+            while not held._held.is_stopping():
+                await asyncio.sleep(0.01)
+            await asyncio.sleep(0.3)
+        async def main():
+            spawned = locks.job("k", once_for="1").spawn({work})
+            await asyncio.to_thread(begun.wait)
+            await spawned.stop_async()
+        asyncio.run(main())
+    """)
     finish(process)
     assert states(locks.job("k")) == ["succeeded"]
 

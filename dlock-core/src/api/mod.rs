@@ -7,5 +7,5 @@ pub(crate) mod guard;
 pub(crate) mod lock;
 pub(crate) mod locks;
 pub(crate) mod options;
-mod purpose;
+pub(crate) mod purpose;
 pub(crate) mod spans;

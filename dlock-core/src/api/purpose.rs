@@ -1,6 +1,7 @@
 //! What the work of a job or of a leader learns from its [`Held`].
 
 use crate::Held;
+use crate::client::claim::Stop;
 use crate::types::ledger::{Millis, time_at};
 use crate::types::mutex::locked;
 use std::time::SystemTime;
@@ -31,31 +32,49 @@ impl Held {
         locked(&self.0.purpose).resigning.clone().unwrap_or_default().cancelled_owned()
     }
 
-    /// Whether the work of a spawned job should save its progress and return an error: see
+    /// Whether the work of a spawned job should save its progress and return: see
     /// [`SpawnedJob::stop`](crate::SpawnedJob::stop). The lock is still held meanwhile. For a leader, this is
     /// [`is_resigning`](Self::is_resigning). Always `false` for other locks.
+    ///
+    /// Once a job's work has got `true`, its run counts as interrupted, even if it returns `Ok`. So ask before each
+    /// step, and not after the last one.
     ///
     /// This does not report a lost lock. A loop in a separate thread or task is not dropped with the work, so it must
     /// also call [`check`](Self::check).
     pub fn is_stopping(&self) -> bool {
-        self.stop_token().is_cancelled()
+        let stop = self.stop();
+        let is_requested = stop.requested.is_cancelled();
+        if is_requested {
+            stop.seen.cancel();
+        }
+        is_requested
     }
 
-    /// Waits until [`is_stopping`](Self::is_stopping) is `true`.
+    /// Waits until [`is_stopping`](Self::is_stopping) is `true`. Once this future has completed, a job's run counts as
+    /// interrupted.
     ///
     /// # Cancel safety
     /// Cancel-safe.
     pub fn stopping(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
-        self.stop_token().cancelled_owned()
+        let stop = self.stop();
+        async move {
+            stop.requested.cancelled().await;
+            stop.seen.cancel();
+        }
     }
 
-    fn stop_token(&self) -> CancellationToken {
+    fn stop(&self) -> Stop {
         let purpose = locked(&self.0.purpose);
-        purpose.stopping.as_ref().or(purpose.resigning.as_ref()).cloned().unwrap_or_default()
+        let of_leader = || Stop { requested: purpose.resigning.clone().unwrap_or_default(), ..Stop::default() };
+        purpose.stopping.clone().unwrap_or_else(of_leader)
     }
 
-    pub(crate) fn set_stopping(&self, token: CancellationToken) {
-        locked(&self.0.purpose).stopping = Some(token);
+    pub(crate) fn set_stopping(&self, requested: CancellationToken) {
+        locked(&self.0.purpose).stopping = Some(Stop { requested, ..Stop::default() });
+    }
+
+    pub(crate) fn has_seen_stop(&self) -> bool {
+        self.stop().seen.is_cancelled()
     }
 
     pub(crate) fn set_scheduled_at(&self, time: Option<Millis>) {
@@ -65,4 +84,9 @@ impl Held {
     pub(crate) fn set_resigning(&self, token: CancellationToken) {
         locked(&self.0.purpose).resigning = Some(token);
     }
+}
+
+/// Like [`Held::is_stopping`], for code that is not the work's own. It does not make the run an interruption.
+pub fn is_asked_to_stop(held: &Held) -> bool {
+    held.stop().requested.is_cancelled()
 }

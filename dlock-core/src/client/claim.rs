@@ -33,7 +33,15 @@ pub(crate) struct Purpose {
     /// In milliseconds since the Unix epoch.
     pub(crate) scheduled_at: Option<u64>,
     pub(crate) resigning: Option<CancellationToken>,
-    pub(crate) stopping: Option<CancellationToken>,
+    pub(crate) stopping: Option<Stop>,
+}
+
+/// The request to stop a spawned job, as one run sees it.
+#[derive(Clone, Default)]
+pub(crate) struct Stop {
+    pub(crate) requested: CancellationToken,
+    /// The work has learned of the request.
+    pub(crate) seen: CancellationToken,
 }
 
 impl HoldRef {

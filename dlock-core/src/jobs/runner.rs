@@ -36,6 +36,9 @@ const SPREAD: Duration = Duration::from_millis(500);
 /// A replica compares its schedule with the stored plan this often.
 const PLAN_INTERVAL: Duration = Duration::from_secs(3_600);
 
+const MAY_HAVE_QUIT: &str = "the work has returned after it had seen the request to stop, so the run counts as \
+                             interrupted; finished work must return without asking for that request";
+
 pub(super) struct Runner {
     job: Job,
     notes: JobNotes,
@@ -361,9 +364,12 @@ impl Runner {
                 }
             }
         };
-        let has_succeeded = matches!(ended, Ended::Returned) && guard.is_valid();
         // A line of a crontab does not learn of a stop, so its failure is its own.
         let was_told = self.control.is_stopping() && self.line.is_none();
+        let has_returned = matches!(ended, Ended::Returned) && guard.is_valid();
+        // A loop that ends at the request returns like one that has finished.
+        let may_have_quit = has_returned && was_told && guard.has_seen_stop();
+        let has_succeeded = has_returned && !may_have_quit;
         let has_failed = match ended {
             Ended::Failed { .. } => !was_told,
             Ended::Panicked => true,
@@ -377,6 +383,7 @@ impl Runner {
             _ => "",
         };
         let mut end = match ended {
+            Ended::Returned if may_have_quit => guard.log_error(MAY_HAVE_QUIT.to_owned()).end(RunState::Cancelled, ""),
             Ended::Returned => guard.end(RunState::Succeeded, success_detail),
             Ended::Failed { log, .. } if was_told => guard.log_error(log).end(RunState::Cancelled, ""),
             Ended::Failed { log, .. } if is_broken => guard.log_error(log).end(RunState::Failed, ""),

@@ -100,8 +100,8 @@ impl SpawnedJob {
     /// Lets the current run finish and records it, and starts no further run on this replica. Call it before
     /// [`Locks::close`](crate::Locks::close), which cancels a run in progress.
     ///
-    /// The work sees the request in [`Held::stopping`], so a long run can save its progress and return an error. That
-    /// is an interruption, and another replica takes over. `Ok` is a success, also after this call.
+    /// The work sees the request in [`Held::stopping`], so a long run can save its progress and return. That is an
+    /// interruption, and another replica takes over. `Ok` is a success only if the work has not seen the request.
     ///
     /// When the call returns, a standby has also left the store's queue.
     /// During an outage, all calls of a [shutdown](crate::Locks#shutdown) together wait for about one `op_timeout`.

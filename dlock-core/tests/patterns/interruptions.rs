@@ -96,11 +96,46 @@ async fn interruptions_use_no_attempt_of_a_client_that_drops_unknown_fields() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn work_that_returns_ok_after_a_stop_has_succeeded() {
+async fn work_that_returns_after_it_has_seen_the_stop_is_interrupted() {
+    for is_awaited in [false, true] {
+        let fleet = Fleet::at("03-01 03:00");
+        let clock = fleet.clock.clone();
+        let job = fleet.job().once_for("v1").spawn(move |held: Held| {
+            let clock = clock.clone();
+            async move {
+                if is_awaited {
+                    held.stopping().await;
+                } else {
+                    while !held.is_stopping() {
+                        clock.sleep(SECOND).await;
+                    }
+                }
+                if held.is_valid() && !held.is_resigning() { Ok(()) } else { Err("not told") }
+            }
+        });
+        settle().await;
+        fleet.spawn(&fleet.job().once_for("v1"));
+        fleet.stop(job.unwrap()).await;
+        assert!(events::expect("WARN the job was cancelled").contains("seen the request to stop"));
+        pass(&fleet.clock, 1).await;
+        assert_eq!(states(&fleet.job()).await, [RunState::Cancelled, RunState::Succeeded]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn work_that_has_not_seen_the_stop_succeeds() {
     let fleet = Fleet::at("03-01 03:00");
-    let job = nightly(fleet.job()).spawn(async |held: Held| {
-        held.stopping().await;
-        if held.is_stopping() && held.is_valid() && !held.is_resigning() { Ok(()) } else { Err("not told") }
+    let clock = fleet.clock.clone();
+    let job = nightly(fleet.job()).spawn(move |held: Held| {
+        let clock = clock.clone();
+        async move {
+            let mut stopping = Box::pin(held.stopping());
+            if held.is_stopping() || crate::support::poll_once(&mut stopping).await.is_some() {
+                return Err("told too early");
+            }
+            clock.sleep(SECOND).await;
+            Ok(())
+        }
     });
     settle().await;
     fleet.stop(job.unwrap()).await;

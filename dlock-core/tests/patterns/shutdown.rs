@@ -313,11 +313,15 @@ async fn success_of_a_stopped_job_is_still_recorded_after_the_shared_wait() {
     let locks = client(&world.memory);
     let leader = locks.election("a").campaign("here").await.unwrap();
     let job = locks.job("b").once_for("1");
-    let spawned = job.spawn(async |held| held.stopping().map(Ok::<_, Error>).await).unwrap();
+    let (finish, may_finish) = tokio::sync::oneshot::channel::<()>();
+    let may_finish = may_finish.shared();
+    let spawned = job.spawn(move |_| may_finish.clone()).unwrap();
     settle().await;
     world.memory.set_available(false);
     with_time(&world.clock, leader.resign()).await.unwrap_err();
     let stop = tokio::spawn(async move { spawned.stop().await });
+    settle().await;
+    finish.send(()).unwrap();
     pass(&world.clock, 8).await;
     assert!(!stop.is_finished());
     world.memory.set_available(true);

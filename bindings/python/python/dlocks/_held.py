@@ -107,10 +107,10 @@ class Held(Validity):
     def is_stopping(self) -> bool:
         """Whether spawned work should end: its job is being stopped, its candidate resigns, or the lock has ended.
 
-        A job that returns counts as done. If it quits early, it must raise an exception, such as `InterruptedError`.
-        Another replica then takes over immediately.
+        Once a job's work has got `True` here or from `stopping`, its run counts as interrupted even if it returns, and
+        another replica takes over immediately. So ask before each step, and not after the last one.
         """
-        return self._held.is_stopping() or not self.is_valid
+        return self._held.see_stop() or not self.is_valid
 
     def stopping(self, wait_at_most: Duration | None = None) -> bool:
         """Waits until `is_stopping`, or until the timeout expires, and returns `is_stopping`."""

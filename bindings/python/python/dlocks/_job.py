@@ -79,7 +79,7 @@ def _warn_about_exit(held: Held, error: SystemExit) -> None:
     if _worker.is_job_stopping(held):
         logger.warning(
             "the job %r has ended with %r after a request to stop, so its run counts as interrupted and is repeated; "
-            "finished work must return, and unfinished work must raise an exception such as InterruptedError",
+            "finished work must return, without asking for that request",
             held.name,
             error,
         )
@@ -137,8 +137,8 @@ class SpawnedJob:
     def stop(self) -> None:
         """Waits until the current run has ended and is recorded. This process then starts no further run.
 
-        The work sees `held.is_stopping`. If it then raises an exception or calls `sys.exit`, the run counts as
-        interrupted and not as failed, and another replica takes over immediately.
+        The work sees `held.is_stopping`. If it then raises an exception, calls `sys.exit`, or returns after it has
+        seen the request, the run counts as interrupted, and another replica takes over immediately.
 
         When the call returns, a standby has also left the store's queue. During an outage, it logs a warning and
         returns after `op_timeout`, which all calls of `resign`, `stop` and `close` share.
@@ -313,7 +313,11 @@ class Job:
         return _info.job_history(await wait_async(self._connection.client().job_history(self._settings)))
 
     def forget(self) -> bool:
-        """Deletes the run history, so that the job runs again. Returns whether there was one."""
+        """Deletes the run history and all ids, so that the job runs again. Returns whether there was a history.
+
+        Raises:
+            InvalidConfig: This object has `once_for`, but other ids would run again too. Use `force` for a single id.
+        """
         return bool(wait(self._connection.client().forget_job(self._settings)))
 
     async def forget_async(self) -> bool:
