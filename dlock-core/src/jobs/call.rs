@@ -123,7 +123,7 @@ impl JobCall {
                 self.report.skipped_for_the_future(done);
             } else if !self.has_periods_like(period) {
                 self.report.skipped_for_another_period(done, period.duration());
-            } else if self.rules.counts(done, self.target()) == Some(Counts::AsNearest) {
+            } else if let Some(Counts::AsNearest | Counts::AsSameLocalTime) = self.rules.counts(done, self.target()) {
                 self.report.skipped_for_another_schedule(done);
             }
         }
@@ -145,11 +145,11 @@ impl JobCall {
             super::attempts::ALL_ATTEMPTS => "a failed run may have done its work".to_owned(),
             _ => format!("{used} used"),
         };
-        let message = format!(
-            "the job has no attempt left for this {what} ({why}; the last one, by {:?}: {state}); retry or \
-             force it to run again",
-            last.label.as_deref().unwrap_or_default()
-        );
+        // An old run has lost its label, and the archive does not know how it has ended.
+        let last =
+            last.label.as_ref().map(|label| format!("; the last one, by {label:?}: {state}")).unwrap_or_default();
+        let message =
+            format!("the job has no attempt left for this {what} ({why}{last}); retry or force it to run again");
         self.notes.store.in_context(Error::new(ErrorKind::OutOfAttempts, message), "begin", &self.notes.name)
     }
 

@@ -177,6 +177,11 @@ impl Period {
         None
     }
 
+    /// What the zone's clocks show at this time, counted as if they showed UTC.
+    pub(super) fn local_time(&self, time: Millis) -> Option<Millis> {
+        time.checked_add_signed(i64::from(self.utc_offset(time)?) * 1_000)
+    }
+
     /// The stored form, from which other machines compute the job's times: `TIMES|ZONE`, or several of those with `;`
     /// in between.
     pub(super) fn to_text(&self, now: Millis) -> String {
@@ -252,6 +257,11 @@ impl Period {
             }),
         }
     }
+}
+
+/// The times in the [stored form](Period::to_text) of a period.
+pub(super) fn without_zones(text: &str) -> impl Iterator<Item = &str> {
+    text.split(';').map(|one| one.split_once('|').map_or(one, |(times, _)| times))
 }
 
 fn shortened(text: String) -> String {

@@ -1,7 +1,7 @@
 //! [`Rules`]: the settings of a caller on which it depends whether work is due.
 
 use super::attempts::Allowance;
-use super::period::{Period, lead};
+use super::period::{Period, lead, without_zones};
 use crate::types::ledger::{Ledger, Millis, Occasion, Run};
 use crate::types::span::Span;
 
@@ -102,6 +102,8 @@ pub(super) enum Counts {
     AsStartedSince,
     /// The run had another schedule, and the target is the nearest time to the run's own (rule N4).
     AsNearest,
+    /// The run had this schedule in another time zone, whose clocks showed the target's date and time (rule N4).
+    AsSameLocalTime,
 }
 
 impl Rules {
@@ -120,6 +122,8 @@ impl Rules {
             Some(Counts::AsStartedSince)
         } else if self.follows_times_like(run) && self.is_nearest(wanted.start, own) {
             Some(Counts::AsNearest)
+        } else if self.is_same_local_time(wanted, run) {
+            Some(Counts::AsSameLocalTime)
         } else {
             None
         }
@@ -142,6 +146,20 @@ impl Rules {
             return false;
         }
         period.span_at(time - 1).is_ok_and(|before| !before.is_nearer_to_start(of_run.start))
+    }
+
+    /// Whether the run was for the date and time at which `wanted` begins, but on the clocks of another zone. With only
+    /// the nearest times, three zones that are eight hours apart would take turns, and run a daily job every 16 hours.
+    fn is_same_local_time(&self, wanted: Span, run: &Run) -> bool {
+        let (Some(period), Some(times)) = (&self.period, &self.times) else { return false };
+        let (Some(own), Some(own_times)) = (run.span(), &run.times) else { return false };
+        if !without_zones(times).eq(without_zones(own_times)) {
+            return false;
+        }
+        let of_run = Period::from_text(own_times).and_then(|period| period.local_time(own.start));
+        let (Some(of_run), Some(of_caller)) = (of_run, period.local_time(wanted.start)) else { return false };
+        // Daylight saving can shift one of the two.
+        of_run.abs_diff(of_caller) < own.length().min(wanted.length()) / 2
     }
 
     /// Whether this run is an attempt for `target` (rule N5).
