@@ -170,3 +170,13 @@ def test_job_can_return_a_database_cursor(memory):
 def test_break_that_shows_only_at_the_release_is_logged(locks, caplog):
     assert isinstance(locks.job("k", ttl=3600).run(lambda _: break_lock(locks, "k")), dlocks.Ran)
     eventually(lambda: "the lock was broken during the job" in caplog.text)
+
+
+def test_forget_with_an_id_keeps_the_other_ids(memory: dlocks.Locks) -> None:
+    first, second = (memory.job("k", once_for=name) for name in "12")
+    for job in (first, second):
+        job.run(repr)
+    with pytest.raises(dlocks.InvalidConfig, match="force"):
+        first.forget()
+    assert isinstance(second.run(repr), dlocks.AlreadyDone)
+    assert memory.job("k").forget()

@@ -120,7 +120,7 @@ impl JobGuard {
         };
         let run = if let Ok(Decided::Begin(beginning)) = &decided { beginning.run.clone() } else { run.clone() };
         let mut open = Box::new(OpenRun {
-            notes: notes.clone(),
+            notes: notes.clone().counting(None),
             run,
             report: call.report.clone(),
             began: None,

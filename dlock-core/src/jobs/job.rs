@@ -65,9 +65,9 @@ impl Locks {
 
 /// Work whose runs the store records: see [`Locks::job`]. Without a period or an id, each call runs it.
 ///
-/// The history has the last 20 runs, or fewer if long labels and ids fill its 8 kB. The attempts of up to 32 further
-/// ids stay while they fit, and each successful id stays until you [forget](Self::forget) the job. Even then, a job
-/// leaves up to 2 kB in the store, so don't create a job per request.
+/// The history has the last 20 runs, or fewer if long labels and ids fill its 8 kB. The success or the used attempts
+/// of each id stay until you [forget](Self::forget) the job. Even then, a job leaves up to 2 kB in the store, so don't
+/// create a job per request.
 #[derive(Clone, Debug)]
 #[must_use = "a `Job` does nothing until you run it"]
 #[non_exhaustive]
@@ -173,7 +173,8 @@ impl Job {
     ///   unless that run is scheduled more than half of the old period later (twelve hours for a daily job). For
     ///   example, if you move a daily job from 03:00 to 04:00 and deploy at 03:30, it next runs tomorrow. If two new
     ///   runs are equally near, the success stands in for both. A run that started late also stands in for the new runs
-    ///   that were scheduled before its start.
+    ///   that were scheduled before its start. If only the time zone changes, a success also stands in for the same
+    ///   date and time in the new zone, if that comes before the old schedule's next run.
     /// - **The next run of the old schedule is not skipped.** The nearest new run takes its place. If that scheduled
     ///   time has passed without a success, the job either runs once more at the old time or reports the run as missed.
     ///   For example, if you move the job from 04:00 to 03:00 and deploy at 03:30, it runs today at 04:00.
@@ -437,7 +438,7 @@ impl Job {
     fn call_with(&self, time: SystemTime, select: fn(&Period, Millis) -> Result<Span>) -> Result<JobCall> {
         let notes = match &self.id {
             Some(id) if !self.is_forced => self.notes()?.for_id(id),
-            _ => self.notes()?,
+            id => self.notes()?.counting(id.as_deref()),
         };
         if self.lock.0.mode != Some(Mode::Exclusive) || self.lock.0.at_least.is_some_and(|time| !time.is_zero()) {
             return Err(Error::invalid_config("a job needs an exclusive lock without at_least; remove that setting"));

@@ -1,5 +1,5 @@
 //! Jobs: work that succeeds once per period or id. The lock keeps two runs apart, and a note says which have succeeded
-//! (rules N1 to N8).
+//! (rules N1 to N9).
 //!
 //! Begin with `Timetable::decide`, which alone says whether work is due. These modules do no I/O:
 //!
@@ -29,6 +29,7 @@
 //! | `steer` | pauses, resumes, retries and forgets a job |
 //! | `notes` | reads and changes a job's notes |
 //! | `recall` | finds an old id in the job's archive, and writes the ids that leave its note |
+//! | `old_ids` | retries and forgets the ids in the archive |
 //! | `shared` | what the jobs of one client tell each other |
 //! | `report` | events and metrics |
 
@@ -44,6 +45,7 @@ mod history;
 pub(crate) mod internal;
 pub(crate) mod job;
 mod notes;
+mod old_ids;
 mod outlook;
 pub(crate) mod overlap;
 pub(crate) mod period;

@@ -26,6 +26,8 @@ pub(super) struct JobNotes {
     class: Class,
     /// The clones of one call share it.
     recall: Arc<Recall>,
+    /// Each ledger that is read has the used attempts of this id, however old they are.
+    counted_id: Option<Arc<str>>,
 }
 
 /// What to do with a changed ledger, and the answer for the caller.
@@ -50,12 +52,18 @@ pub(super) fn notes_of(store: &Store) -> Result<&dyn NoteStore> {
 
 impl JobNotes {
     pub(super) fn new(store: Arc<Store>, name: LockKey) -> Self {
-        Self { store, name, class: Class::Notes, recall: Arc::default() }
+        Self { store, name, class: Class::Notes, recall: Arc::default(), counted_id: None }
     }
 
-    /// The same notes for one call. Each ledger that it reads has the success of this id, however old that is.
+    /// The same notes for one call. Each ledger that it reads has the success or the attempts of this id, however old
+    /// they are.
     pub(super) fn for_id(self, id: &str) -> Self {
-        Self { recall: Arc::new(Recall::of(id)), ..self }
+        Self { recall: Arc::new(Recall::of(id)), ..self.counting(Some(id)) }
+    }
+
+    /// The same notes for a caller that needs the attempts of this id, or none.
+    pub(super) fn counting(self, id: Option<&str>) -> Self {
+        Self { counted_id: id.map(Arc::from), ..self }
     }
 
     /// The same notes for the holder of the job's lock, whose requests don't wait behind those of standbys (rule K5).
@@ -77,17 +85,8 @@ impl JobNotes {
         Ok(Self { class: self.class, ..Self::new(self.store.clone(), name) })
     }
 
-    fn archive(&self, ledger: &Ledger) -> Archive<'_> {
+    pub(super) fn archive(&self, ledger: &Ledger) -> Archive<'_> {
         Archive::of(self, &self.name, ledger)
-    }
-
-    /// Frees the space of the archived runs that `ledger` has forgotten.
-    pub(super) async fn clear_archive(&self, ledger: &Ledger) -> Result<()> {
-        if !ledger.has_forgotten_many() {
-            return Ok(());
-        }
-        let archive = self.archive(ledger);
-        self.store.retry(Stake::Nothing, self.in_op_timeout()).run(|| archive.clear()).await
     }
 
     async fn ask<T>(&self, effect: Effect, request: impl Future<Output = Result<T>>) -> Result<T> {
@@ -101,9 +100,15 @@ impl JobNotes {
     }
 
     pub(super) async fn runs_in(&self, note: Option<Note>) -> Result<StoredRuns> {
-        let mut ledger = Ledger::of(note.as_ref())?;
+        let mut ledger = Ledger::of(note.as_ref()).map_err(|error| error.with_key(&self.name))?;
         self.store.jobs().complete(&self.name, &mut ledger);
         self.recall.complete(self.archive(&ledger), &mut ledger).await?;
+        if let Some(id) = &self.counted_id
+            && ledger.has_archived_attempts()
+            && !ledger.has_succeeded_for(id)
+        {
+            ledger.archived_attempts = self.archive(&ledger).attempts(id).await?;
+        }
         Ok(StoredRuns { note, ledger })
     }
 
@@ -158,8 +163,7 @@ impl JobNotes {
                 Decision::Leave(answer) => return Ok((answer, None)),
                 Decision::Write(answer) => answer,
             };
-            self.recall.make_room(self.archive(&ledger), &ledger).await?;
-            let text = ledger.into_text();
+            let text = self.recall.make_room(self.archive(&ledger), ledger).await?;
             let swap = notes_of(&self.store)?.swap_note_versioned(&self.name, note.as_ref(), &text);
             if let NoteSwap::Written(version) = self.ask(Effect::Unknown, swap).await? {
                 return Ok((answer, version.map(|version| Note::new(text, version))));

@@ -219,7 +219,7 @@ pub(super) fn history(key: LockKey, facts: Facts<'_>) -> JobHistory {
 /// counts.
 pub(super) fn can_retry(facts: Facts<'_>, id: Option<&str>) -> bool {
     let any_caller = Timetable { facts, rules: &Rules::default() };
-    let mut tried_ids = facts.ledger.runs().iter().filter_map(Run::id);
+    let mut tried_ids = facts.ledger.runs().iter().chain(&facts.ledger.archived_attempts).filter_map(Run::id);
     let is_open = |tried: &str| any_caller.success(Target::Id(tried)).is_none();
     match id {
         Some(id) => tried_ids.any(|tried| tried == id) && is_open(id),

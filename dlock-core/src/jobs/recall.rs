@@ -2,7 +2,7 @@
 
 use crate::Result;
 use crate::types::archive::Archive;
-use crate::types::ledger::Ledger;
+use crate::types::ledger::{Fitted, Ledger, Run};
 use crate::types::mutex::locked;
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -28,23 +28,32 @@ impl Recall {
         let Some(archived_before) = ledger.archived_before() else { return Ok(()) };
         // A success since the last look is still in the ledger, unless 32 others have followed it.
         let is_still_missing = locked(&self.missing_at).is_some_and(|newest| archived_before <= newest);
-        if is_still_missing || ledger.successes().any(|run| run.id() == Some(id)) {
+        if is_still_missing || ledger.has_succeeded_for(id) {
             return Ok(());
         }
-        match archive.find(id).await? {
+        match archive.success(id).await? {
             Some(success) => ledger.add_archived(success),
             None => *locked(&self.missing_at) = Some(ledger.last_number()),
         }
         Ok(())
     }
 
-    /// Call this before the ledger is written (rule N9).
-    pub(super) async fn make_room(&self, archive: Archive<'_>, ledger: &Ledger) -> Result<()> {
-        for run in ledger.leaving() {
-            if !locked(&self.archived).contains(&run.number) {
-                archive.add(run).await?;
-                locked(&self.archived).insert(run.number);
-            }
+    /// Archives what the note has no room for, and returns the note's text (rule N9).
+    pub(super) async fn make_room(&self, archive: Archive<'_>, ledger: Ledger) -> Result<String> {
+        for success in ledger.leaving() {
+            self.add(&archive, success).await?;
+        }
+        let Fitted { text, attempts } = ledger.fit();
+        for attempt in &attempts {
+            self.add(&archive, attempt).await?;
+        }
+        Ok(text)
+    }
+
+    async fn add(&self, archive: &Archive<'_>, run: &Run) -> Result<()> {
+        if !locked(&self.archived).contains(&run.number) {
+            archive.add(run).await?;
+            locked(&self.archived).insert(run.number);
         }
         Ok(())
     }

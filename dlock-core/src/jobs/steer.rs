@@ -4,9 +4,12 @@ use super::notes::{Decision, JobNotes};
 use super::outlook::can_retry;
 use super::timetable::Facts;
 use crate::types::ledger::{Ledger, Millis, millis_at};
+use crate::types::mutex::locked;
 use crate::types::orders::Orders;
 use crate::{Error, ErrorKind, Job, Result, RunState};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
 const MAX_REASON_BYTES: usize = 200;
@@ -79,19 +82,19 @@ impl Job {
     pub async fn retry(&self) -> Result<bool> {
         self.check()?;
         let id = self.id.clone();
-        let retry = move |ledger: &Ledger, orders: &mut Orders, now| {
-            check_known(ledger, orders, now)?;
-            let is_open = can_retry(Facts { ledger, orders, now, may_be_running: true }, id.as_deref());
-            if is_open {
-                orders.retry(id.as_deref(), now, ledger.last_number());
+        self.steer("retry", |notes| async move {
+            match id {
+                Some(id) => retry_id(notes, id).await,
+                None => retry_all(notes).await,
             }
-            Ok(is_open)
-        };
-        self.order("retry", retry).await
+        })
+        .await
     }
 
     /// Deletes the job's run history and all its ids, so that the next call runs the work and the job is no longer
     /// reported as missed or overdue. Returns `false` if the store has no such job.
+    ///
+    /// To repeat a single id, run it with [`force`](Self::force) instead.
     ///
     /// A run in progress continues, but its result is not recorded. A paused job stays paused.
     ///
@@ -102,11 +105,17 @@ impl Job {
     /// Cancel-safe: a call that has started is completed in the [background](crate::Locks#shutdown).
     ///
     /// # Errors
-    /// The same errors as [`Locks::inspect`](crate::Locks::inspect).
+    /// - [`InvalidConfig`](ErrorKind::InvalidConfig): this value has an [id](Self::once_for), but other ids have
+    ///   succeeded or have used their [`attempts`](Self::attempts), and would run again. Nothing is forgotten.
+    /// - The errors of [`Locks::inspect`](crate::Locks::inspect).
     pub async fn forget(&self) -> Result<bool> {
-        self.steer("forget", async |notes| {
+        let id = self.id.clone();
+        self.steer("forget", async move |notes| {
             let had_runs = AtomicBool::new(false);
             let forget = notes.change(|ledger| {
+                if let Some(id) = &id {
+                    check_only_id(ledger, id)?;
+                }
                 had_runs.fetch_or(!ledger.is_empty(), Ordering::Relaxed);
                 ledger.forget();
                 let ledger = ledger.clone();
@@ -179,6 +188,56 @@ pub(super) async fn give_order(notes: &JobNotes, change: impl Order) -> Result<b
         Ok(if must_write { Decision::Write(true) } else { Decision::Leave(false) })
     };
     notes.change_orders(decide).await
+}
+
+async fn retry_all(notes: JobNotes) -> Result<bool> {
+    let retry = |has_archived_failure: bool| {
+        move |ledger: &Ledger, orders: &mut Orders, now| {
+            check_known(ledger, orders, now)?;
+            let is_open = has_archived_failure || can_retry(Facts { ledger, orders, now, may_be_running: true }, None);
+            if is_open {
+                orders.retry(None, now, ledger.last_number());
+            }
+            Ok(is_open)
+        }
+    };
+    if give_order(&notes, retry(false)).await? {
+        return Ok(true);
+    }
+    Ok(notes.has_archived_failure().await? && give_order(&notes, retry(true)).await?)
+}
+
+async fn retry_id(notes: JobNotes, id: String) -> Result<bool> {
+    let notes_of_id = notes.clone().for_id(&id);
+    // These include the retries that a try with a lost reply has removed.
+    let removed = Arc::<Mutex<BTreeMap<_, _>>>::default();
+    let collected = removed.clone();
+    let retry = move |ledger: &Ledger, orders: &mut Orders, now| {
+        check_known(ledger, orders, now)?;
+        let is_open = can_retry(Facts { ledger, orders, now, may_be_running: true }, Some(&id));
+        if is_open {
+            locked(&collected).extend(orders.retry(Some(&id), now, ledger.last_number()));
+        }
+        Ok(is_open)
+    };
+    let is_retried = give_order(&notes_of_id, retry).await?;
+    let removed = std::mem::take(&mut *locked(&removed));
+    for (id, retry) in removed {
+        notes.archive_retry(&id, retry.after).await?;
+    }
+    Ok(is_retried)
+}
+
+/// A caller that names an id does not expect that other ids run again.
+fn check_only_id(ledger: &Ledger, id: &str) -> Result<()> {
+    let mut others = ledger.runs().iter().filter(|run| run.id().is_some_and(|other| other != id));
+    if others.any(|run| run.state == RunState::Succeeded || (run.count.is_some() && run.has_started())) {
+        return Err(Error::invalid_config(format!(
+            "forget deletes all ids of a job, so the others would run again too; to repeat only {id:?}, run it with \
+             force, or call forget without once_for to delete all"
+        )));
+    }
+    Ok(())
 }
 
 fn check_known(ledger: &Ledger, orders: &Orders, now: Millis) -> Result<()> {

@@ -5,7 +5,7 @@ use crate::backend::listing::{LIMITED_GROUP, in_groups};
 use crate::backend::{Note, NoteStore};
 use crate::flow::limiter::{Class, Limiter};
 use crate::types::archive::{self, Archive};
-use crate::types::ledger::Ledger;
+use crate::types::ledger::{Fitted, Ledger};
 use crate::types::note::{MOVE_KEYS, decode};
 use crate::types::refusals::Refusals;
 use crate::{Effect, Error, ErrorKind, LockKey, Result};
@@ -78,7 +78,11 @@ impl Pair {
         if let Some(page) = &mut merged.page {
             archive.pass_down(name, page).await?;
         }
-        Ok(merged.into_text())
+        let Fitted { text, attempts } = merged.fit();
+        for run in &attempts {
+            archive.add(run).await?;
+        }
+        Ok(text)
     }
 
     /// Carries all notes over, because a switch applies to every prefix. A user with fewer rights carries those under

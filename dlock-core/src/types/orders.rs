@@ -119,17 +119,24 @@ impl Orders {
         self.retries.get("").max(id.and_then(|id| self.retries.get(id))).copied()
     }
 
-    pub(crate) fn retry(&mut self, id: Option<&str>, now: Millis, after: u64) {
+    /// Returns the retries of single ids that have made room, and that no retry of the whole job includes.
+    pub(crate) fn retry(&mut self, id: Option<&str>, now: Millis, after: u64) -> Vec<(String, NewAttempts)> {
         let at = self.retries.values().map(|earlier| earlier.at.saturating_add(1)).fold(now, Millis::max);
         self.retries.insert(id.unwrap_or_default().to_owned(), NewAttempts { at, after });
-        self.forget_old_retries();
+        let mut removed = self.remove_old_retries();
+        removed.retain(|(_, retry)| Some(*retry) > self.new_attempts(None));
+        removed
     }
 
-    fn forget_old_retries(&mut self) {
+    /// The retry of the whole job always stays.
+    fn remove_old_retries(&mut self) -> Vec<(String, NewAttempts)> {
+        let mut removed = Vec::new();
         while self.retries.len() > REMEMBERED_RETRIES {
-            let oldest = self.retries.values().min().copied();
-            self.retries.retain(|_, retry| Some(*retry) != oldest);
+            let of_ids = self.retries.iter().filter(|(id, _)| !id.is_empty());
+            let Some((oldest, _)) = of_ids.min_by_key(|(_, retry)| **retry) else { break };
+            removed.extend(self.retries.remove_entry(&oldest.clone()));
         }
+        removed
     }
 
     /// The plan, unless the job was removed.
@@ -160,7 +167,7 @@ impl Orders {
         for (id, retry) in other.retries {
             self.retries.entry(id).and_modify(|own| *own = retry.max(*own)).or_insert(retry);
         }
-        self.forget_old_retries();
+        self.remove_old_retries();
         Self { pause: self.pause.max(other.pause), plan: self.plan.max(other.plan), ..self }
     }
 }

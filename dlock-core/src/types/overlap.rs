@@ -107,7 +107,7 @@ mod tests {
     }
 
     fn stored(ledger: Ledger) -> Ledger {
-        let text = ledger.into_text();
+        let text = ledger.fit().text;
         assert!(text.len() <= Note::MAX_BYTES, "{} bytes", text.len());
         decode(&text).unwrap()
     }

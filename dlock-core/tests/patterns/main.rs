@@ -16,6 +16,7 @@ mod leaders;
 mod leaving;
 #[cfg(feature = "calendar")]
 mod lines;
+mod many_failures;
 mod many_ids;
 mod moves;
 #[cfg(feature = "calendar")]

@@ -6,16 +6,16 @@ use crate::watched::Watched;
 use crate::with_time;
 use dlock_core::backend::{LockBackend, Note};
 use dlock_core::memory::Memory;
-use dlock_core::{Clock, Config, Error, Job, JobOutcome, LockKey, Locks, Registry, StoreMove, StoreUrl};
+use dlock_core::{Clock, Config, Error, ErrorKind, Job, JobOutcome, LockKey, Locks, Registry, StoreMove, StoreUrl};
 use futures_util::TryStreamExt;
 use std::sync::atomic::Ordering;
 
-fn ids(name: &str, count: usize) -> Vec<String> {
+pub(crate) fn ids(name: &str, count: usize) -> Vec<String> {
     (0..count).map(|number| format!("{name}-{number}")).collect()
 }
 
 /// Ids of the greatest length that all belong to one page of the archive.
-fn crowded_ids(name: &str, count: usize) -> Vec<String> {
+pub(crate) fn crowded_ids(name: &str, count: usize) -> Vec<String> {
     let page = |id: &str| {
         let hash =
             id.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3));
@@ -27,7 +27,7 @@ fn crowded_ids(name: &str, count: usize) -> Vec<String> {
 }
 
 /// Calls the job for each id, and returns how many have run.
-async fn deploy(job: &Job, ids: &[String]) -> usize {
+pub(crate) async fn deploy(job: &Job, ids: &[String]) -> usize {
     let mut count = 0;
     for id in ids {
         count += usize::from(runs(&job.clone().once_for(id)).await);
@@ -36,7 +36,7 @@ async fn deploy(job: &Job, ids: &[String]) -> usize {
 }
 
 /// How many notes the store has, and their bytes.
-async fn space(memory: &Memory) -> (usize, usize) {
+pub(crate) async fn space(memory: &Memory) -> (usize, usize) {
     let notes: Vec<_> = memory.notes().unwrap().list_notes("").try_collect().await.unwrap();
     for (name, text) in &notes {
         assert!(text.len() <= Note::MAX_BYTES && name.as_str().len() <= Note::MAX_NAME_BYTES, "{name}");
@@ -44,11 +44,11 @@ async fn space(memory: &Memory) -> (usize, usize) {
     (notes.len(), notes.iter().map(|(_, text)| text.len()).sum())
 }
 
-async fn connect(url: &StoreUrl) -> Locks {
+pub(crate) async fn connect(url: &StoreUrl) -> Locks {
     Registry::new().connect_with(&Config::new(url.clone())).await.unwrap()
 }
 
-async fn prepare(old: &StoreUrl, new: &StoreUrl) -> StoreMove {
+pub(crate) async fn prepare(old: &StoreUrl, new: &StoreUrl) -> StoreMove {
     StoreMove::prepare(&Registry::new(), old, new).await.unwrap()
 }
 
@@ -153,21 +153,53 @@ async fn switch_joins_the_ids_of_two_stores_that_both_have_the_job() {
 }
 
 #[tokio::test]
-async fn forgotten_trial_in_the_new_store_does_not_forget_the_old_ids() {
-    let [old, new] = ["memory:tried-old", "memory:tried-new"].map(|url| url.parse().unwrap());
-    let ids = ids("schema", 40);
-    deploy(&connect(&old).await.job("a"), &ids).await;
-    // The trial gets a higher number than each earlier run, although these came faster than one per millisecond.
-    tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-    let trial = connect(&new).await.job("a").once_for("trial");
-    assert!(runs(&trial).await && trial.forget().await.unwrap());
-    let plan = prepare(&old, &new).await;
-    drop(plan.switch().await.unwrap());
-    assert_eq!(deploy(&connect(plan.new_url()).await.job("a"), &ids).await, 0);
+async fn forgotten_trial_in_one_store_does_not_forget_the_ids_of_the_other() {
+    // The second number says how many ids succeed after the trial.
+    for (is_tried_in_new, later) in [(true, 0), (true, 40), (false, 0), (false, 40)] {
+        let url = |store| format!("memory:tried-{store}-{is_tried_in_new}-{later}").parse().unwrap();
+        let [old, new] = ["old", "new"].map(url);
+        let [real, tried] = if is_tried_in_new { [&old, &new] } else { [&new, &old] };
+        let ids = ids("schema", 60 + later);
+        let job = connect(real).await.job("a");
+        deploy(&job, &ids[..60]).await;
+        // A run's number is its millisecond, or higher if the runs come faster. The trial needs a number of its own.
+        tokio::time::sleep(std::time::Duration::from_millis(70)).await;
+        let trial = connect(tried).await.job("a").once_for("trial");
+        assert!(runs(&trial).await && trial.forget().await.unwrap());
+        tokio::time::sleep(std::time::Duration::from_millis(2)).await;
+        assert_eq!(deploy(&job, &ids).await, later);
+        let plan = prepare(&old, &new).await;
+        assert_eq!(deploy(&connect(plan.both()).await.job("a"), &ids).await, 0);
+        drop(plan.switch().await.unwrap());
+        let moved = connect(plan.new_url()).await.job("a");
+        assert_eq!(deploy(&moved, &ids).await, 0);
+        assert!(runs(&moved.once_for("trial")).await);
+    }
+}
+
+#[tokio::test]
+async fn forget_with_an_id_is_refused_if_other_ids_would_run_again() {
+    let locks = client(&Memory::new());
+    let job = locks.job("a");
+    let ids = ids("id", 100);
+    deploy(&job, &ids).await;
+    for id in ["id-1", "id-99", "unknown"] {
+        let error = job.clone().once_for(id).forget().await.unwrap_err();
+        assert!(error.kind() == ErrorKind::InvalidConfig && error.message().contains("force"), "{error}");
+    }
+    assert_eq!(deploy(&job, &ids).await, 0);
+    assert!(job.forget().await.unwrap());
+
+    // A failure without a limit of attempts blocks nothing, so nothing is lost with it.
+    begin(&job.clone().once_for("failed")).await.fail("").await.unwrap();
+    let only = job.clone().once_for("only");
+    assert!(runs(&only).await && only.forget().await.unwrap() && runs(&only).await);
+    begin(&job.once_for("failed").attempts(1)).await.fail("").await.unwrap();
+    assert_eq!(only.forget().await.unwrap_err().kind(), ErrorKind::InvalidConfig);
 }
 
 /// A client that can write only this many notes.
-fn crashing(memory: &Memory, writes: usize) -> Job {
+pub(crate) fn crashing(memory: &Memory, writes: usize) -> Job {
     let store = Watched::new(memory);
     store.writes_left.store(writes, Ordering::Relaxed);
     Locks::new(store).unwrap().job("a")
@@ -225,12 +257,19 @@ async fn waiter_finds_an_id_that_was_archived_during_its_wait() {
 }
 
 #[tokio::test]
-async fn unreadable_page_stops_a_call_before_its_work() {
-    let memory = Memory::new();
-    let job = client(&memory).job("a");
-    let ids = crowded_ids("x", 33);
-    deploy(&job, &ids[..32]).await;
-    let page = LockKey::new("a/dlock-done-00").unwrap();
-    assert!(memory.notes().unwrap().swap_note(&page, None, "other data").await.unwrap());
-    assert_eq!(job.once_for(&ids[32]).begin().await.unwrap_err().kind(), dlock_core::ErrorKind::Corrupt);
+async fn unreadable_note_stops_a_call_before_its_work_and_is_named() {
+    for name in ["a/dlock-done-00", "a/dlock-orders", "a"] {
+        let memory = Memory::new();
+        let job = client(&memory).job("a");
+        let ids = crowded_ids("x", 41);
+        deploy(&job, &ids[..40]).await;
+        let name = LockKey::new(name).unwrap();
+        let note = memory.notes().unwrap().read_note(&name).await.unwrap();
+        let truncated = note.as_ref().map_or("other data", |note| &note.text[..100]);
+        assert!(memory.notes().unwrap().swap_note(&name, note.as_ref(), truncated).await.unwrap());
+        let error = job.once_for(&ids[40]).begin().await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Corrupt);
+        assert!(error.to_string().contains(&format!("{name:?}")), "{error}");
+        assert_eq!(error.to_string().contains(r#""a""#), name.as_str() == "a", "{error}");
+    }
 }

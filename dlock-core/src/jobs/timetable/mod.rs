@@ -123,7 +123,9 @@ impl<'a> Timetable<'a> {
 
     /// The attempts after the run with this number.
     fn attempts_after(&self, after: u64, target: Target<'_>) -> Vec<&'a Run> {
-        self.facts.ledger.runs().iter().filter(|run| run.number > after && self.rules.is_attempt(run, target)).collect()
+        let mut runs = self.facts.ledger.runs_with_archived();
+        runs.retain(|run| run.number > after && self.rules.is_attempt(run, target));
+        runs
     }
 
     /// When the work may start (rule N6). Only a spawned job has limits, because any other caller was started on

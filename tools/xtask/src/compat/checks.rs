@@ -30,6 +30,7 @@ pub(super) const CHECKS: &[(&str, Needs, Check)] = &[
     ("release waits for the step", Needs::Parking, steps::release_waits_for_the_step),
     ("job once for an id", Needs::Nothing, jobs::once_for_an_id),
     ("job with many ids", Needs::Nothing, many_ids::archived_ids_are_shared),
+    ("job with many failed ids", Needs::Nothing, many_ids::archived_attempts_are_no_successes),
     ("job once per period", Needs::Nothing, jobs::once_per_period),
     ("waiter skips a job that succeeds", Needs::Nothing, jobs::waiter_skips_a_job_that_succeeds),
     ("failed and killed runs are repeated", Needs::Nothing, jobs::failed_and_killed_runs_are_repeated),
