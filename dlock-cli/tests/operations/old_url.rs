@@ -52,3 +52,19 @@ fn old_store_does_not_learn_the_password_of_the_new_one() {
     let error = dlocks::blocking::connect(&old.url).unwrap().lock("k").acquire().unwrap_err().to_string();
     assert!(error.contains(&address) && !error.contains("hunter2"), "{error}");
 }
+
+#[test]
+fn switch_of_the_guide_refuses_a_service_that_sets_its_prefix_in_code() {
+    let (old, new) = (TestStore::local(), TestStore::local());
+    let steps = Steps::of(&old.url, &new.url);
+    let guide = include_str!("../../../docs/guides/change-the-store.md");
+    let switch = guide.lines().find(|line| line.starts_with("dlock ") && line.contains("--switch")).unwrap();
+    succeeds(&[vec!["--url", &steps.both], switch.split(' ').skip(1).collect()].concat());
+    let lock = |prefix: &str| {
+        let mut config = dlocks::Config::new(dlocks::registry().parse(&steps.old).unwrap());
+        config.prefix = Some(prefix.to_owned());
+        dlocks::blocking::connect_with(&config)?.lock("k").acquire()?.release()
+    };
+    assert!(lock("shop").unwrap_err().to_string().contains("have moved"));
+    lock("mail").unwrap();
+}
