@@ -7,7 +7,7 @@ use dlock_core::backend::record::{
     Change, ClockReading, GrantPause, Inboxes, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome,
     WaiterNotifier,
 };
-use dlock_core::backend::{Capabilities, Note, NoteStore, NoteSwap};
+use dlock_core::backend::{Capabilities, Note, NoteScan, NoteStore, NoteSwap, SkippedTexts};
 use dlock_core::{Clock, Diagnosis, Error, ErrorKind, HolderId, LockKey, Moment, Result, Ttl};
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
@@ -67,7 +67,11 @@ impl BehindProxy {
         answer_by.since(self.store.clock().now())
     }
 
-    fn list<T: Send + 'static>(&self, prefix: &str, scan: fn(&AnyRecordStore, &str) -> Scan<T>) -> Scan<T> {
+    fn list<T: Send + 'static>(
+        &self,
+        prefix: &str,
+        scan: impl Fn(&AnyRecordStore, &str) -> Scan<T> + Copy + Send + Sync + 'static,
+    ) -> Scan<T> {
         let this = self.clone();
         let prefix = prefix.to_owned();
         let all = async move {
@@ -286,5 +290,9 @@ impl NoteStore for BehindProxy {
 
     fn list_notes(&self, prefix: &str) -> Scan<String> {
         self.list(prefix, |store, prefix| notes_of(store).list_notes(prefix))
+    }
+
+    fn scan_notes(&self, prefix: &str, skipped: SkippedTexts) -> NoteScan {
+        self.list(prefix, move |store, prefix| notes_of(store).scan_notes(prefix, skipped))
     }
 }

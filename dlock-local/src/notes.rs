@@ -3,7 +3,8 @@
 use crate::error::JobResult;
 use crate::lock_file::LockFile;
 use async_trait::async_trait;
-use dlock_core::backend::{Note, NoteStore};
+use dlock_core::__private::with_texts;
+use dlock_core::backend::{Note, NoteScan, NoteStore, SkippedTexts};
 use dlock_core::{LockKey, Moment, Result};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -14,6 +15,9 @@ use std::time::Duration;
 /// How long a call waits for other processes and for the disk.
 const TIME_LIMIT: Duration = Duration::from_secs(5);
 
+/// A name, and its text unless that was skipped.
+type Row = (String, Option<Vec<u8>>);
+
 #[derive(Clone, Debug)]
 pub(crate) struct Notes(pub(crate) Arc<LockFile>);
 
@@ -23,14 +27,15 @@ impl Notes {
     }
 
     /// Returns the names and the texts of the rows that match `condition`.
-    async fn select(self, condition: &'static str, argument: String) -> Result<Vec<(String, Vec<u8>)>> {
+    async fn select(self, condition: &'static str, argument: String, skipped: SkippedTexts) -> Result<Vec<Row>> {
         let select = move |_: &LockFile, connection: &mut Connection| {
             if !connection.prepare_cached("SELECT 1 FROM sqlite_schema WHERE name = 'notes'")?.exists([])? {
                 return Ok(Vec::new());
             }
+            let text = "CASE WHEN instr(name, ?2) = 0 THEN CAST(text AS BLOB) END";
             let mut statement =
-                connection.prepare_cached(&format!("SELECT name, CAST(text AS BLOB) FROM notes WHERE {condition}"))?;
-            let rows = statement.query_map([argument], |row| row.try_into())?;
+                connection.prepare_cached(&format!("SELECT name, {text} FROM notes WHERE {condition}"))?;
+            let rows = statement.query_map([argument.as_str(), skipped.part_of_name()], |row| row.try_into())?;
             Ok(rows.collect::<rusqlite::Result<_>>()?)
         };
         self.0.run(self.deadline(), select).await
@@ -64,8 +69,8 @@ fn swap(connection: &Connection, name: &str, expected: Option<&str>, text: &str)
 #[async_trait]
 impl NoteStore for Notes {
     async fn read_note(&self, name: &LockKey) -> Result<Option<Note>> {
-        let rows = self.clone().select("name = ?1", name.as_str().to_owned()).await?;
-        rows.first().map(|(_, text)| Note::decode(name, text, "")).transpose()
+        let rows = self.clone().select("name = ?1", name.as_str().to_owned(), SkippedTexts::None).await?;
+        rows.into_iter().find_map(|(_, text)| text).map(|text| Note::decode(name, &text, "")).transpose()
     }
 
     async fn swap_note(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<bool> {
@@ -79,11 +84,16 @@ impl NoteStore for Notes {
     }
 
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {
-        let decode = |(name, text): (String, Vec<u8>)| {
+        with_texts(self.scan_notes(prefix, SkippedTexts::None))
+    }
+
+    fn scan_notes(&self, prefix: &str, skipped: SkippedTexts) -> NoteScan {
+        let decode = |(name, text): Row| {
             let name = LockKey::new(name)?;
-            Note::decode(&name, &text, "").map(|note| (name, note.text))
+            let note = text.map(|text| Note::decode(&name, &text, "")).transpose()?;
+            Ok((name, note.map(|note| note.text)))
         };
-        let rows = self.clone().select("substr(name, 1, length(?1)) = ?1", prefix.to_owned());
+        let rows = self.clone().select("substr(name, 1, length(?1)) = ?1", prefix.to_owned(), skipped);
         stream::once(rows).map_ok(move |rows| stream::iter(rows).map(decode)).try_flatten().boxed()
     }
 }

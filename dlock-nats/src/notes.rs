@@ -6,8 +6,8 @@
 use crate::messages::{Messages, SCAN_REQUESTS};
 use crate::subjects::Subjects;
 use async_trait::async_trait;
-use dlock_core::__private::in_groups;
-use dlock_core::backend::{Note, NoteStore};
+use dlock_core::__private::{scan_one_by_one, with_texts};
+use dlock_core::backend::{Note, NoteScan, NoteStore, SkippedTexts};
 use dlock_core::{Effect, Error, LockKey, Moment, Result};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -66,18 +66,21 @@ impl NoteStore for Messages {
     }
 
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {
+        with_texts(self.scan_notes(prefix, SkippedTexts::None))
+    }
+
+    fn scan_notes(&self, prefix: &str, skipped: SkippedTexts) -> NoteScan {
         let this = self.clone();
         let prefix = prefix.to_owned();
-        let listed = async move {
+        let scan = async move {
             let (subjects, _) = this.subjects(&this.settings.subjects.all_notes()).await?;
             let mut names: Vec<_> = subjects.iter().filter_map(|subject| Subjects::note_name(subject)).collect();
             names.retain(|name| name.as_str().starts_with(&prefix));
-            let reads = names.into_iter().map(move |name| {
+            Ok::<_, Error>(scan_one_by_one(names, skipped, SCAN_REQUESTS, move |name| {
                 let this = this.clone();
-                async move { this.read_note(&name).await.map(|note| Some((name, note?.text))).transpose() }
-            });
-            Ok::<_, Error>(in_groups(reads, SCAN_REQUESTS).filter_map(std::future::ready))
+                async move { Ok(this.read_note(&name).await?.map(|note| note.text)) }
+            }))
         };
-        stream::once(listed).try_flatten().boxed()
+        stream::once(scan).try_flatten().boxed()
     }
 }

@@ -2,15 +2,15 @@
 
 use crate::config::Provider;
 use crate::object::path_of;
-use crate::store::{ObjectRecordStore, put_options};
+use crate::store::{ObjectRecordStore, READS_AT_ONCE, put_options};
 use async_trait::async_trait;
-use dlock_core::backend::{Note, NoteStore};
+use dlock_core::__private::{scan_one_by_one, with_texts};
+use dlock_core::backend::{Note, NoteScan, NoteStore, SkippedTexts};
 use dlock_core::{LockKey, Result};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
 use object_store::UpdateVersion;
 use object_store::path::Path;
-use std::future::ready;
 
 /// The end of a note's name. A `+` in a key is escaped. At the start, the mark would be outside the rights for a
 /// prefix.
@@ -59,9 +59,18 @@ impl NoteStore for ObjectRecordStore {
     }
 
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {
-        let notes = self.read_each(prefix, MARK, |this, name| async move {
-            Ok(this.read_note(&name).await?.map(|note| (name, note.text)))
+        with_texts(self.scan_notes(prefix, SkippedTexts::None))
+    }
+
+    fn scan_notes(&self, prefix: &str, skipped: SkippedTexts) -> NoteScan {
+        let this = self.clone();
+        let pages = self.pages_of_keys(prefix, MARK).map_ok(move |page| {
+            let this = this.clone();
+            scan_one_by_one(page.into_iter().map(|(name, _)| name), skipped, READS_AT_ONCE, move |name| {
+                let this = this.clone();
+                async move { Ok(this.read_note(&name).await?.map(|note| note.text)) }
+            })
         });
-        notes.try_filter_map(|note| ready(Ok(note))).boxed()
+        pages.try_flatten().boxed()
     }
 }

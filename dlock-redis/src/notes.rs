@@ -1,12 +1,14 @@
 //! Keeps each note in a key of its own, without an expiry.
 
 use crate::connection::Connection;
-use crate::listing::Lister;
+use crate::listing::{Lister, READ_AT_ONCE};
 use crate::protocol::call::{Call, Operation};
 use async_trait::async_trait;
-use dlock_core::backend::{Note, NoteStore, NoteSwap};
+use dlock_core::__private::{scan_one_by_one, with_texts};
+use dlock_core::backend::{Note, NoteScan, NoteStore, NoteSwap, SkippedTexts};
 use dlock_core::{Effect, Error, ErrorKind, LockKey, Moment, Result};
 use futures_core::stream::BoxStream;
+use futures_util::{StreamExt, TryStreamExt};
 use redis::Value;
 use std::sync::Arc;
 
@@ -36,12 +38,19 @@ impl NoteStore for Notes {
     }
 
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {
-        self.lister.read_each(prefix, true, |connection, (name, _)| async move {
-            match read(&connection, &name).await {
-                Ok(text) => Ok(text.map(|text| (name, text))),
-                Err(error) => Err(error.during("list", Some(&name))),
-            }
-        })
+        with_texts(self.scan_notes(prefix, SkippedTexts::None))
+    }
+
+    fn scan_notes(&self, prefix: &str, skipped: SkippedTexts) -> NoteScan {
+        let connection = self.connection.clone();
+        let pages = self.lister.pages_of_names(prefix, true).map_ok(move |page| {
+            let connection = connection.clone();
+            scan_one_by_one(page.into_iter().map(|(name, _)| name), skipped, READ_AT_ONCE, move |name| {
+                let connection = connection.clone();
+                async move { read(&connection, &name).await.map_err(|error| error.during("list", Some(&name))) }
+            })
+        });
+        pages.try_flatten().boxed()
     }
 }
 

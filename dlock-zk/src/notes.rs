@@ -5,8 +5,9 @@ use crate::error::from_zk;
 use crate::folders::{create_root, latest_children};
 use crate::names::folder;
 use async_trait::async_trait;
-use dlock_core::backend::{Note, NoteStore};
-use dlock_core::{LockKey, Result};
+use dlock_core::__private::{scan_in_parts, with_texts};
+use dlock_core::backend::{Note, NoteScan, NoteStore, SkippedTexts};
+use dlock_core::{Error, LockKey, Result};
 use futures_core::stream::BoxStream;
 use futures_util::future::join;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -16,7 +17,8 @@ use zookeeper_client::{CreateMode, Error as Zk, MultiReadResult};
 /// No lock has such a folder, because `%no` is not an escape.
 const SUFFIX: &str = "%note";
 /// The reply then stays below the servers' usual limit of 1 MB for a frame.
-const READ_AT_ONCE: usize = 100;
+const PART: usize = 100;
+const PARTS_AT_ONCE: usize = 4;
 
 #[derive(Clone)]
 pub(crate) struct Notes(pub(crate) Arc<Clients>);
@@ -26,29 +28,27 @@ impl Notes {
         folder(self.0.root(), name) + SUFFIX
     }
 
-    async fn list(self, prefix: String) -> Result<Vec<Result<(LockKey, String)>>> {
+    async fn names(&self, prefix: &str) -> Result<Vec<LockKey>> {
+        let nodes = latest_children(&*self.0.spare().await?, self.0.root()).await?;
+        let names = nodes.iter().filter_map(|node| LockKey::from_segment(node.strip_suffix(SUFFIX)?));
+        Ok(names.filter(|name| name.as_str().starts_with(prefix)).collect())
+    }
+
+    async fn read_part(self, names: Vec<LockKey>) -> Result<Vec<Result<(LockKey, String)>>> {
         let client = self.0.spare().await?;
-        let nodes = latest_children(&client, self.0.root()).await?;
-        let mut names: Vec<_> =
-            nodes.iter().filter_map(|node| LockKey::from_segment(node.strip_suffix(SUFFIX)?)).collect();
-        names.retain(|name| name.as_str().starts_with(&prefix));
-        let mut notes = Vec::new();
-        for names in names.chunks(READ_AT_ONCE) {
-            let mut reader = client.new_multi_reader();
-            for name in names {
-                reader.add_get_data(&self.path(name)).map_err(from_zk)?;
-            }
-            for (name, node) in names.iter().zip(reader.commit().await.map_err(from_zk)?) {
-                match node {
-                    MultiReadResult::Data { data, .. } => {
-                        notes.push(Note::decode(name, &data, "").map(|note| (name.clone(), note.text)))
-                    }
-                    MultiReadResult::Error { err } if err != Zk::NoNode => notes.push(Err(from_zk(err))),
-                    _ => {}
-                }
-            }
+        let mut reader = client.new_multi_reader();
+        for name in &names {
+            reader.add_get_data(&self.path(name)).map_err(from_zk)?;
         }
-        Ok(notes)
+        // The session may be newer than the list of names, and its server may lag.
+        let (synced, nodes) = join(client.sync(self.0.root()), async move { reader.commit().await }).await;
+        synced.map_err(from_zk)?;
+        let note = |(name, node): (LockKey, _)| match node {
+            MultiReadResult::Data { data, .. } => Some(Note::decode(&name, &data, "").map(|note| (name, note.text))),
+            MultiReadResult::Error { err } if err != Zk::NoNode => Some(Err(from_zk(err))),
+            _ => None,
+        };
+        Ok(names.into_iter().zip(nodes.map_err(from_zk)?).filter_map(note).collect())
     }
 }
 
@@ -86,6 +86,18 @@ impl NoteStore for Notes {
     }
 
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {
-        stream::once(self.clone().list(prefix.to_owned())).map_ok(stream::iter).try_flatten().boxed()
+        with_texts(self.scan_notes(prefix, SkippedTexts::None))
+    }
+
+    fn scan_notes(&self, prefix: &str, skipped: SkippedTexts) -> NoteScan {
+        let this = self.clone();
+        let prefix = prefix.to_owned();
+        let scan = async move {
+            let names = this.names(&prefix).await?;
+            let (unread, needed): (_, Vec<_>) = names.into_iter().partition(|name| skipped.includes(name));
+            let parts: Vec<_> = needed.chunks(PART).map(|names| this.clone().read_part(names.to_vec())).collect();
+            Ok::<_, Error>(scan_in_parts(unread, parts.into_iter(), PARTS_AT_ONCE))
+        };
+        stream::once(scan).try_flatten().boxed()
     }
 }

@@ -1,9 +1,11 @@
 //! [`NoteStore`]: facts that outlive every lease.
 
+use super::note_scan::{NoteScan, SkippedTexts};
 use crate::types::note::Note;
 use crate::{Clock, LockKey, Moment, Result};
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
+use futures_util::{StreamExt, TryStreamExt};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 // Rule N1.
@@ -53,6 +55,14 @@ pub trait NoteStore: Send + Sync {
     /// Lists the name and the text of each note whose name begins with `prefix`, once, in any order. No character is a
     /// wildcard.
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>>;
+
+    /// Like [`list_notes`](Self::list_notes), but may list the `skipped` notes without their texts. The default reads
+    /// all texts, which is right for a store that sends them with the names anyway.
+    ///
+    /// dlock waits up to `op_timeout` for each item, so read a long listing in parts.
+    fn scan_notes(&self, prefix: &str, _skipped: SkippedTexts) -> NoteScan {
+        self.list_notes(prefix).map_ok(|(name, text)| (name, Some(text))).boxed()
+    }
 }
 
 /// The result of [`NoteStore::swap_note_versioned`].

@@ -3,7 +3,9 @@
 use super::notes::{JobNotes, notes_of};
 use super::outlook;
 use super::timetable::Facts;
+use crate::backend::SkippedTexts;
 use crate::backend::listing::{LIMITED_GROUP, in_groups};
+use crate::backend::note_scan::with_texts;
 use crate::client::runtime::cooperate;
 use crate::types::ledger::{Ledger, millis_at};
 use crate::types::note::{MOVE_KEYS, decode};
@@ -63,8 +65,10 @@ async fn all_notes(locks: Locks, prefix: String) -> Result<Vec<Result<(LockKey, 
     client.connect().await?;
     let store = &client.store;
     let notes = notes_of(store)?;
-    let texts = client.listing(&prefix, |prefix| notes.list_notes(prefix));
-    let mut texts = texts.try_filter(|(name, _)| ready(!name.as_str().starts_with(MOVE_KEYS)));
+    let skipped = SkippedTexts::Archives;
+    // The filters come after the time limit, which must count each skipped name as an answer.
+    let mut texts = with_texts(client.listing(&prefix, |prefix| notes.scan_notes(prefix, skipped)))
+        .try_filter(|(name, _)| ready(!skipped.includes(name) && !name.as_str().starts_with(MOVE_KEYS)));
     let mut jobs = BTreeMap::<LockKey, Listed>::new();
     let mut errors = Vec::new();
     while let Some(text) = texts.next().await {
@@ -74,7 +78,6 @@ async fn all_notes(locks: Locks, prefix: String) -> Result<Vec<Result<(LockKey, 
             let job = ledger.orders.as_ref().map(|orders| LockKey::new(&orders.job)).transpose()?;
             match job {
                 Some(job) => jobs.entry(job).or_default().orders = ledger.orders.take(),
-                None if ledger.page.is_some() && ledger.is_empty() => {}
                 None => jobs.entry(name).or_default().ledger = ledger,
             }
             Ok(())

@@ -2,7 +2,8 @@
 
 use super::pair::{Pair, Side, both};
 use crate::backend::listing::{LIMITED_GROUP, in_groups};
-use crate::backend::{Note, NoteStore};
+use crate::backend::note_scan::with_texts;
+use crate::backend::{Note, NoteScan, NoteStore, SkippedTexts};
 use crate::flow::limiter::{Class, Limiter};
 use crate::types::archive::{self, Archive};
 use crate::types::ledger::{Fitted, Ledger};
@@ -13,7 +14,7 @@ use async_trait::async_trait;
 use futures_core::stream::BoxStream;
 use futures_util::future::join;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 impl Side {
     fn notes(&self) -> Result<&dyn NoteStore> {
@@ -21,9 +22,9 @@ impl Side {
         self.backend.notes().ok_or_else(|| self.blame(Error::new(ErrorKind::Unsupported, message)))
     }
 
-    fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {
+    fn scan_notes(&self, prefix: &str, skipped: SkippedTexts) -> NoteScan {
         let this = self.clone();
-        let notes = self.backend.notes().map(|notes| notes.list_notes(prefix));
+        let notes = self.backend.notes().map(|notes| notes.scan_notes(prefix, skipped));
         stream::iter(notes).flatten().map_err(move |error| this.blame(error)).boxed()
     }
 }
@@ -99,7 +100,7 @@ impl Pair {
     }
 
     async fn carry_under(&self, prefix: &str, limiter: &Limiter) -> Result<()> {
-        let mut notes = self.old.list_notes(prefix);
+        let mut notes = self.old.scan_notes(prefix, SkippedTexts::All);
         let mut names = Vec::new();
         while let Some((name, _)) = self.old.read(self.read_by(), notes.try_next()).await? {
             names.push(name);
@@ -169,16 +170,56 @@ impl NoteStore for Pair {
     }
 
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {
-        let [old, new] = [&self.old, &self.new].map(|side| side.list_notes(prefix).try_collect::<BTreeMap<_, _>>());
-        let merged = async {
-            let (old, new) = join(old, new).await;
-            let (old, mut all) = both(old, new)?;
-            for (name, text) in old {
-                let merged = merge(Some(&text), all.get(&name).map(String::as_str));
-                all.insert(name, merged.unwrap_or(text));
-            }
-            Ok::<_, Error>(stream::iter(all).map(Ok))
-        };
-        stream::once(merged).try_flatten().boxed()
+        with_texts(self.scan_notes(prefix, SkippedTexts::None))
+    }
+
+    fn scan_notes(&self, prefix: &str, skipped: SkippedTexts) -> NoteScan {
+        let [old, new] = [(OLD, &self.old), (NEW, &self.new)].map(|(index, side)| {
+            side.scan_notes(prefix, skipped).map(Some).chain(stream::iter([None])).map(move |item| (index, item))
+        });
+        let mut scans = Scans::default();
+        let merged = stream::select(old, new).flat_map(move |(side, item)| {
+            stream::iter(match item {
+                Some(Ok((name, Some(text)))) if !skipped.includes(&name) => Vec::from_iter(scans.add(side, name, text)),
+                Some(Ok((name, _))) => Vec::from_iter(scans.unread.insert(name.clone()).then_some(Ok((name, None)))),
+                Some(Err(error)) => vec![Err(error)],
+                None => scans.end(side),
+            })
+        });
+        merged.boxed()
+    }
+}
+
+const OLD: usize = 0;
+const NEW: usize = 1;
+
+type Scanned = Result<(LockKey, Option<String>)>;
+
+/// Merges the listings of both stores. Each note is passed on as early as possible, because the caller's time limit
+/// counts from one note to the next.
+#[derive(Default)]
+struct Scans {
+    /// For each store, the notes that the other one may still list.
+    waiting: [BTreeMap<LockKey, String>; 2],
+    has_ended: [bool; 2],
+    unread: HashSet<LockKey>,
+}
+
+impl Scans {
+    fn add(&mut self, side: usize, name: LockKey, text: String) -> Option<Scanned> {
+        let other = self.waiting[1 - side].remove(&name);
+        if other.is_none() && !self.has_ended[1 - side] {
+            self.waiting[side].insert(name, text);
+            return None;
+        }
+        let merged =
+            if side == OLD { merge(Some(&text), other.as_deref()) } else { merge(other.as_deref(), Some(&text)) };
+        Some(Ok((name, merged)))
+    }
+
+    /// Returns the notes that only the other store has.
+    fn end(&mut self, side: usize) -> Vec<Scanned> {
+        self.has_ended[side] = true;
+        std::mem::take(&mut self.waiting[1 - side]).into_iter().map(|(name, text)| Ok((name, Some(text)))).collect()
     }
 }

@@ -1,6 +1,6 @@
 //! [`OffsetBackend`]: adds the URL parameter `token_offset` to every fencing token of a store.
 
-use crate::backend::{Note, NoteStore, NoteSwap, Parked};
+use crate::backend::{Note, NoteScan, NoteStore, NoteSwap, Parked, SkippedTexts};
 use crate::types::refusals::Refusals;
 use crate::{
     Attempt, Capabilities, Clock, Deadline, Diagnosis, Error, ErrorKind, FencingToken, HolderId, Lease, LockBackend,
@@ -196,6 +196,10 @@ impl NoteStore for OffsetBackend {
 
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {
         futures_util::stream::iter(self.inner.notes().map(|notes| notes.list_notes(prefix))).flatten().boxed()
+    }
+
+    fn scan_notes(&self, prefix: &str, skipped: SkippedTexts) -> NoteScan {
+        futures_util::stream::iter(self.inner.notes().map(|notes| notes.scan_notes(prefix, skipped))).flatten().boxed()
     }
 }
 

@@ -18,7 +18,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 /// The number of locks or notes that a listing reads at the same time, so that their calls share a request.
-const READ_AT_ONCE: usize = 100;
+pub(crate) const READ_AT_ONCE: usize = 100;
 
 pub(crate) async fn inspect(connection: &Connection, key: &LockKey) -> Result<LockInfo> {
     let reply = connection.call(Call::without_id(key, Operation::Inspect), Moment::MAX).await?;
@@ -34,26 +34,16 @@ pub(crate) struct Lister {
 
 impl Lister {
     pub(crate) fn locks(&self, prefix: &str) -> BoxStream<'static, Result<LockInfo>> {
-        self.read_each(prefix, false, describe)
-    }
-
-    /// Calls `read` for each lock or each note, and leaves out those for which it finds nothing.
-    pub(crate) fn read_each<T: Send + 'static, F: Future<Output = Result<Option<T>>> + Send + 'static>(
-        &self,
-        prefix: &str,
-        of_notes: bool,
-        read: fn(Arc<Connection>, Found) -> F,
-    ) -> BoxStream<'static, Result<T>> {
         let connection = self.connection.clone();
-        let pages = self.pages_of_names(prefix, of_notes).map_ok(move |names| {
+        let pages = self.pages_of_names(prefix, false).map_ok(move |names| {
             let connection = connection.clone();
-            in_groups(names.into_iter().map(move |found| read(connection.clone(), found)), READ_AT_ONCE)
+            in_groups(names.into_iter().map(move |found| describe(connection.clone(), found)), READ_AT_ONCE)
         });
         pages.try_flatten().filter_map(|found| std::future::ready(found.transpose())).boxed()
     }
 
     /// Returns each name once, and ends at the first error.
-    fn pages_of_names(&self, prefix: &str, of_notes: bool) -> BoxStream<'static, Result<Vec<Found>>> {
+    pub(crate) fn pages_of_names(&self, prefix: &str, of_notes: bool) -> BoxStream<'static, Result<Vec<Found>>> {
         let connection = self.connection.clone();
         let pages = if let Some(catalog) = self.catalog.clone() {
             let prefix = prefix.to_owned();

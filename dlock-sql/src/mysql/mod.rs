@@ -290,10 +290,13 @@ impl Dialect for MySql {
         );
         // The join returns a row even if the table is empty, because the client always needs `read_only`. The range
         // lets the server use the primary key; UTF-8 has no byte FF.
-        let scan = format!(
-            "SELECT {MICROS} AS number, `key`, version, record, {READ_ONLY} AS read_only FROM (SELECT 1) one LEFT \
-             JOIN {table} l ON `key` >= $1 AND `key` < CONCAT($1, X'FF')"
-        );
+        let scan_with = |record: &str| {
+            format!(
+                "SELECT {MICROS} AS number, `key`, version, {record}, {READ_ONLY} AS read_only FROM (SELECT 1) one \
+                 LEFT JOIN {table} l ON `key` >= $1 AND `key` < CONCAT($1, X'FF')"
+            )
+        };
+        let scan = scan_with("record");
         let (with_post, takes_post) = crate::statements::inbox::post_parts();
         Statements {
             // An unqualified name always means the URL's database, so no user gets a table of its own.
@@ -357,7 +360,8 @@ impl Dialect for MySql {
                 "{scan} AND (expires > UTC_TIMESTAMP(6) - INTERVAL $2 SECOND OR expires <=> NULL AND last_token = 0) \
                  AND {NOT_IDLE}"
             ),
-            scan_notes: format!("{scan} AND expires IS NULL AND last_token = 0"),
+            scan_notes: scan_with("IF(INSTR(`key`, $2) = 0, record, NULL) AS record")
+                + " AND expires IS NULL AND last_token = 0",
             scan,
             index: index::statements(table, &is_table, &gate_name(&full_name, "X'00'")),
             unused: format!(

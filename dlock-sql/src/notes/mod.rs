@@ -8,8 +8,8 @@ use crate::lock_table::LockTable;
 use crate::statements::reply::Row;
 use crate::statements::{Arg, NOTE_MARK};
 use async_trait::async_trait;
-use dlock_core::__private::{Batcher, Batching};
-use dlock_core::backend::{Note, NoteStore, NoteSwap, random_id};
+use dlock_core::__private::{Batcher, Batching, with_texts};
+use dlock_core::backend::{Note, NoteScan, NoteStore, NoteSwap, SkippedTexts, random_id};
 use dlock_core::{Clock, Effect, Error, ErrorKind, LockKey, Moment, Result};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -74,20 +74,25 @@ impl<DB: Dialect> NoteStore for Notes<DB> {
     }
 
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {
+        with_texts(self.scan_notes(prefix, SkippedTexts::None))
+    }
+
+    fn scan_notes(&self, prefix: &str, skipped: SkippedTexts) -> NoteScan {
         let table = self.table.clone();
         let prefix = prefix.to_owned();
         let notes = async move {
             let sql = format!("{} AND l.key LIKE '%{NOTE_MARK}'", table.sql.scan_notes);
-            let reply = table.run(&sql, &[Arg::Key(prefix.as_bytes())], Moment::MAX).await?;
+            let args = [Arg::Key(prefix.as_bytes()), Arg::Key(skipped.part_of_name().as_bytes())];
+            let reply = table.run(&sql, &args, Moment::MAX).await?;
             Ok::<_, Error>(stream::iter(reply.rows.into_iter().filter_map(listed)))
         };
         stream::once(notes).try_flatten().boxed()
     }
 }
 
-fn listed(row: Row) -> Option<Result<(LockKey, String)>> {
+fn listed(row: Row) -> Option<Result<(LockKey, Option<String>)>> {
     let name = LockKey::new(String::from_utf8(row.key?).ok()?.strip_suffix(NOTE_MARK)?).ok()?;
-    Some(checked(&name, row.record?).map(|text| (name, text)))
+    Some(row.record.map(|text| checked(&name, text)).transpose().map(|text| (name, text)))
 }
 
 fn checked(name: &LockKey, text: String) -> Result<String> {

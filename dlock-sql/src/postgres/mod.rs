@@ -275,13 +275,13 @@ impl Dialect for Postgres {
              IN ('r', 'p') AND c.relpersistence <> 't'"
         );
         // The join returns a row even if the table is empty, because the client always needs `read_only`.
-        let scan = |rows: &str| {
+        let scan = |record: &str, rows: &str| {
             format!(
-                "SELECT {MICROS}, convert_to(l.key, 'UTF8') AS key, version, record, {READ_ONLY} FROM (VALUES (1)) \
+                "SELECT {MICROS}, convert_to(l.key, 'UTF8') AS key, version, {record}, {READ_ONLY} FROM (VALUES (1)) \
                  one LEFT JOIN {rows} l ON starts_with(l.key, $1)"
             )
         };
-        let scan_by_index = |conditions: &[&str]| {
+        let scan_by_index = |record: &str, conditions: &[&str]| {
             let rows = |condition| {
                 format!(
                     "(SELECT key, version, record FROM {table} WHERE starts_with(key, $1) AND {condition} ORDER BY \
@@ -289,7 +289,8 @@ impl Dialect for Postgres {
                 )
             };
             let rows: Vec<_> = conditions.iter().map(rows).collect();
-            format!("{BY_INDEX_IF}row_security_active({string}); {}", scan(&format!("({})", rows.join(" UNION ALL "))))
+            let scan = scan(record, &format!("({})", rows.join(" UNION ALL ")));
+            format!("{BY_INDEX_IF}row_security_active({string}); {scan}")
         };
         let update_many = overwrite(
             table,
@@ -356,14 +357,20 @@ impl Dialect for Postgres {
                  LEFT JOIN {table} l ON l.key = c.name"
             ),
             // With the upper bound, the planner expects few rows even if it has no statistics.
-            scan_used: scan_by_index(&[
-                &format!(
-                    "{NOT_IDLE} AND expires BETWEEN statement_timestamp() - $2 * interval '1 second' AND 'infinity'"
-                ),
-                &format!("{NOT_IDLE} AND expires IS NULL"),
-            ]),
-            scan_notes: scan_by_index(&["expires IS NULL AND key LIKE '%note'"]),
-            scan: scan(table),
+            scan_used: scan_by_index(
+                "record",
+                &[
+                    &format!(
+                        "{NOT_IDLE} AND expires BETWEEN statement_timestamp() - $2 * interval '1 second' AND 'infinity'"
+                    ),
+                    &format!("{NOT_IDLE} AND expires IS NULL"),
+                ],
+            ),
+            scan_notes: scan_by_index(
+                "CASE WHEN strpos(l.key, $2) = 0 THEN record END AS record",
+                &["expires IS NULL AND key LIKE '%note'"],
+            ),
+            scan: scan("record", table),
             index: index::statements(names),
             unused: format!(
                 "SELECT {MICROS}, convert_to(l.key, 'UTF8') AS key, version, record FROM {table} l WHERE l.key > $1 \

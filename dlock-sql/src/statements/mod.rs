@@ -64,7 +64,8 @@ pub struct Statements {
     /// Like `scan`, but only the rows in use, in a form that the index serves. The second argument says for how many
     /// seconds after its expiry a lease counts.
     pub scan_used: String,
-    /// Like `scan`, but the index serves it, and it may leave out rows that are not notes.
+    /// Like `scan`, but the index serves it, and it may leave out rows that are not notes. The record is NULL if the
+    /// key contains the second argument.
     pub scan_notes: String,
     pub index: IndexStatements,
     /// Returns the rows that have been idle for a given number of seconds, ordered by key. Arguments: the last key of

@@ -9,6 +9,7 @@ mod inspect;
 mod interop;
 mod keep_alives;
 mod leftovers;
+mod many_ids;
 mod permits;
 mod refusals;
 mod session;

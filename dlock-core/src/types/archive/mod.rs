@@ -21,7 +21,8 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, try_join_all};
 use page::Entry;
 
-const PAGES: &str = "/dlock-done-";
+/// A listing of jobs skips each note whose name contains this text.
+pub(crate) const PAGES: &str = "/dlock-done-";
 /// A name leaves this much room for the kind and the digits of a page.
 const MAX_DIGITS: usize = 20;
 const PAGES_BELOW: u64 = 4;
