@@ -90,11 +90,22 @@ struct Fleet {
 }
 
 impl Fleet {
+    fn new(store: &'static str, url: String) -> Self {
+        // This creates the table, where the store needs one.
+        dlocks::blocking::connect(&url).unwrap().close().unwrap();
+        Self { store, url, sink: Sink::start(), package: python_package(), replicas: vec![], started: 0 }
+    }
+
     fn join(&mut self) {
         let kind = ["rust", "threads", "rust", "asyncio"][self.started % 4];
         let name = format!("{kind}-{}", self.started);
         self.started += 1;
-        let mut replica = if kind == "rust" {
+        self.start(name);
+    }
+
+    /// The name begins with the kind of the replica.
+    fn start(&mut self, name: String) {
+        let mut replica = if name.starts_with("rust") {
             Worker::start(&self.url)
         } else {
             let mut python = Command::new(dlock_fixtures::python());
@@ -145,10 +156,7 @@ impl Fleet {
 fn fleet_loses_and_repeats_no_batch(store: &'static str) {
     let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
     let (mut server, url) = start_with_default_polls(store);
-    let url = with_parameters(&url, "ttl=5s");
-    // This creates the table, where the store needs one.
-    dlocks::blocking::connect(&url).unwrap().close().unwrap();
-    let mut fleet = Fleet { store, url, sink: Sink::start(), package: python_package(), replicas: vec![], started: 0 };
+    let mut fleet = Fleet::new(store, with_parameters(&url, "ttl=5s"));
 
     for joins in [3, 1, 7, 1] {
         (0..joins).for_each(|_| fleet.join());
@@ -200,13 +208,48 @@ fn fleet_loses_and_repeats_no_batch(store: &'static str) {
     println!("{store}: {batches} batches, {} cut off by faults, {} stale writes", stored.cut_off, stored.rejections);
 }
 
+/// The TTL is the default, and each loop outlasts it.
+fn healthy_replicas_keep_their_shares_beside_a_crash_loop(store: &'static str) {
+    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+    let (_server, url) = start_with_default_polls(store);
+    let mut fleet = Fleet::new(store, url);
+    ["rust-0", "threads-1", "asyncio-2"].into_iter().for_each(|name| fleet.start(name.to_owned()));
+    fleet.settle("3 join");
+    for (name, seconds) in [("rust-bad", 1), ("threads-bad", 6), ("rust-worse", 12)] {
+        fleet.start(name.to_owned());
+        fleet.settle(&format!("{name} joins"));
+        let mut shares = Vec::new();
+        while shares.len() < 48 {
+            drop(fleet.replicas.pop());
+            fleet.start(name.to_owned());
+            for _ in 0..seconds {
+                std::thread::sleep(Duration::from_secs(1));
+                let stored = fleet.sink.stored();
+                shares.push(
+                    stored
+                        .partitions
+                        .values()
+                        .filter(|one| one.owner.as_ref().is_some_and(|owner| owner != name))
+                        .count(),
+                );
+            }
+        }
+        println!("{store}: beside a restart every {seconds} s, the healthy replicas have {shares:?} shards");
+        // Some shards move when the first crashed replica expires.
+        assert!(shares.iter().filter(|&&share| share < 44).count() <= 3);
+        drop(fleet.replicas.pop());
+    }
+}
+
 /// Returns the requests of an idle fleet in ten seconds, which are two renewals of each lease.
 fn idle_requests(server: &Counted, count: usize, replicas: usize) -> u64 {
     let url = with_parameters(&server.url, "ttl=15s");
     let clients: Vec<_> = (0..replicas).map(|_| dlocks::blocking::connect(&url).unwrap()).collect();
     let _runtime = RUNTIME.enter();
-    let spawn = |locks: &Locks| locks.as_async().shards("orders", count).spawn("a", |_, held| held.resigning());
-    let fleet: Vec<_> = clients.iter().map(spawn).collect();
+    let spawn = |(index, locks): (usize, &Locks)| {
+        locks.as_async().shards("orders", count).spawn(index.to_string(), |_, held| held.resigning())
+    };
+    let fleet: Vec<_> = clients.iter().enumerate().map(spawn).collect();
     let shares = || Vec::from_iter(fleet.iter().map(SpawnedShards::owned));
     wait_until("the shares are even", LIMIT, || {
         let shares = shares();
@@ -244,6 +287,12 @@ macro_rules! on_stores {
             #[ignore = "full: runs twelve processes, and waits for the leases of killed ones"]
             fn fleet_loses_and_repeats_no_batch() {
                 super::fleet_loses_and_repeats_no_batch($store);
+            }
+
+            #[test]
+            #[ignore = "full: each of three crash loops outlasts the default TTL"]
+            fn healthy_replicas_keep_their_shares_beside_a_crash_loop() {
+                super::healthy_replicas_keep_their_shares_beside_a_crash_loop($store);
             }
 
             #[test]

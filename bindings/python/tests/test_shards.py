@@ -32,7 +32,7 @@ def test_move_lets_the_batch_finish(memory: dlocks.Locks) -> None:
     shards = memory.shards("orders", 4, move_within=PATIENCE)
     with shards.spawn("a", consume) as first:
         eventually(lambda: first.owned == [0, 1, 2, 3])
-        with shards.spawn("a", idle) as second:
+        with shards.spawn("b", idle) as second:
             eventually(lambda: len(asked) == 2)
             assert second.changed(0) == []
             may_finish.set()

@@ -14,6 +14,7 @@
 //! | `shared_writes` | callers that share the writes of a record, and leave them |
 //! | `traffic` | workloads on a store that is not overloaded, with the limiter and without it |
 //! | `hand_overs` | the watches that grant a lock, and a search of its own among the waiters of one lock |
+//! | `shards` | a search of its own among replicas that share shards, one of which has faults |
 //! | `model` | judges what the programs have seen |
 //! | `audit` | compares that with what the stores contain, at every moment |
 //! | `progress` | checks that the clients renew, take and leave their locks in time |
@@ -53,6 +54,7 @@ mod search;
 #[allow(dead_code, unreachable_pub, reason = "other test programs include this file")]
 mod sessions;
 mod settings;
+mod shards;
 mod shared_writes;
 mod tickets;
 mod traffic;

@@ -143,7 +143,7 @@ pub(super) fn as_millis<S: Serializer>(duration: &Option<Duration>, serializer: 
 }
 
 #[allow(clippy::ref_option, reason = "serde calls it with this type")]
-pub(super) fn as_rfc3339<S: Serializer>(time: &Option<SystemTime>, serializer: S) -> Result<S::Ok, S::Error> {
+pub(crate) fn as_rfc3339<S: Serializer>(time: &Option<SystemTime>, serializer: S) -> Result<S::Ok, S::Error> {
     /// The start of the year 10000. RFC 3339 only supports four-digit years.
     const END: Duration = Duration::from_secs(253_402_300_800);
     let has_form = |time: &SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).is_ok_and(|since| since < END);

@@ -129,10 +129,12 @@ async fn consume(
 #[tokio::test(start_paused = true)]
 async fn rolling_deployment_keeps_even_shares_and_cuts_off_no_batch() {
     let mut fleet = Fleet::started(&["same"; 3], 64).await;
+    // A namesake waits for up to a TTL.
+    fleet.pass(5).await;
     fleet.assert_even(64);
-    for _ in 0..3 {
-        fleet.join("same", 64);
-        fleet.pass(3).await;
+    for (name, seconds) in [("same", 8), ("new", 3), ("newer", 3)] {
+        fleet.join(name, 64);
+        fleet.pass(seconds).await;
         fleet.assert_even(64);
         fleet.leave(0).await;
         fleet.pass(3).await;
@@ -168,7 +170,7 @@ async fn idle_fleet_moves_nothing_and_has_no_waiters() {
 
 #[tokio::test(start_paused = true)]
 async fn each_shard_has_an_owner_while_replicas_disagree_about_the_count() {
-    let mut fleet = Fleet::started(&["old", "old"], 8).await;
+    let mut fleet = Fleet::started(&["old", "older"], 8).await;
     fleet.join("new", 20);
     fleet.pass(3).await;
     assert_eq!(fleet.shares(20), [4, 4, 12]);
@@ -380,9 +382,9 @@ async fn wrong_count_name_or_setting_is_refused() {
 async fn only_a_replica_that_has_never_reached_its_store_gives_up() {
     static REQUESTS: AtomicUsize = AtomicUsize::new(0);
     let locks = Locks::new(Hooked::new(|step, _| {
-        // The second request joins the members, and the third is for the shard.
-        let refuses = step == Step::Acquire && [0, 2].contains(&REQUESTS.fetch_add(1, Ordering::SeqCst));
-        let kind = if REQUESTS.load(Ordering::SeqCst) == 1 { ErrorKind::Unauthorized } else { ErrorKind::Corrupt };
+        // Each start sends two requests to the members' lock, so the fifth request is for the shard.
+        let refuses = step == Step::Acquire && [0, 1, 4].contains(&REQUESTS.fetch_add(1, Ordering::SeqCst));
+        let kind = if REQUESTS.load(Ordering::SeqCst) <= 2 { ErrorKind::Unauthorized } else { ErrorKind::Corrupt };
         Box::pin(async move { if refuses { Err(Error::new(kind, "refused")) } else { Ok(()) } })
     }));
     let shards = locks.unwrap().shards("orders", 1);

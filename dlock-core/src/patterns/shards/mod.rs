@@ -4,10 +4,13 @@
 //! for which shards a [`replica`] campaigns. Each shard is an election, which prevents a second owner even while two
 //! replicas have different plans.
 
+pub(crate) mod fleet;
+mod labels;
 mod members;
 mod plan;
 mod replica;
 mod spawned;
+mod start;
 mod work;
 
 pub use spawned::SpawnedShards;
@@ -26,6 +29,10 @@ use work::ShardWork;
 
 /// How often a replica reads the members.
 const POLL: Duration = Duration::from_secs(1);
+
+/// What follows the user's key in the key of the members' lock, and in that of a shard.
+const MEMBERS: &str = "/dlock-members";
+const SHARD: &str = "/dlock-shard-";
 
 impl Locks {
     /// Returns `count` shards, numbered from 0, which the living replicas share evenly. Each shard has one owner at a
@@ -116,9 +123,14 @@ impl Shards {
     }
 
     /// Joins the replicas, and calls `work` with the number and the lock of each shard that this replica owns. `name`
-    /// is what `dlock ls` shows as the owner. Replicas may share a name.
+    /// is what `dlock shards` shows as the owner.
+    ///
+    /// Give each replica a name of its own that outlasts a restart, such as its host's. A replica that may be the
+    /// successor of a crashed one joins up to a TTL later, so that a crash loop does not collect shards. That wait also
+    /// applies if a living replica has the same name.
     ///
     /// Each shard has its own task, on the same runtime as the work of [`Election::spawn`], so `work` must not block.
+    /// If that runtime is blocked for longer than both the TTL and `max_hold`, the replica loses its share.
     ///
     /// | when the work | the replica |
     /// |---|---|
@@ -129,7 +141,7 @@ impl Shards {
     ///
     /// Each further failure doubles those 30 s, up to five minutes. Failures count as in a row unless the work has
     /// returned `Ok` in between, or has run for five minutes. If no other replica can take the shard, this one keeps
-    /// trying.
+    /// trying. About 35 s after such a shard works again, the replica takes back all that it has left to others.
     ///
     /// The replica retries through outages. It leaves with a warning if its first request fails in a way that ends an
     /// [election's candidate](Election::spawn), or if a setting is invalid. [`SpawnedShards::changed`] and
@@ -197,11 +209,11 @@ impl Shards {
     }
 
     fn members_key(&self) -> String {
-        format!("{}/dlock-members", self.key())
+        format!("{}{MEMBERS}", self.key())
     }
 
     fn shard_key(&self, shard: usize) -> String {
-        format!("{}/dlock-shard-{shard}", self.key())
+        format!("{}{SHARD}{shard}", self.key())
     }
 }
 

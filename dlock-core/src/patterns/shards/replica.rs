@@ -1,12 +1,15 @@
 //! [`Replica`]: the task that follows the plan. It has a candidate for each shard of its share.
 
+use super::Shards;
+use super::labels::{failure_labels, member_label, members, start_label};
 use super::members::Membership;
 use super::plan::{Member, owners};
+use super::start::Start;
 use super::work::ShardWork;
-use super::{POLL, Shards};
+use crate::backend::random_id;
 use crate::patterns::background::Control;
 use crate::patterns::election::log_resignation;
-use crate::{Candidate, Error, ErrorKind, Held, Result};
+use crate::{Candidate, Error, ErrorKind, Held, HolderInfo, Moment, Result};
 use futures_util::future::{join, join_all};
 use futures_util::{FutureExt, TryFutureExt};
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,8 +23,11 @@ pub(super) struct Replica<'a, F> {
     name: &'a str,
     work: &'a Arc<ShardWork<F>>,
     control: &'a Control,
+    id: u64,
     membership: Membership,
-    has_joined: bool,
+    start: Start,
+    /// Whether the store has ever granted a lease to this replica.
+    was_served: bool,
     /// The members of the present plan.
     members: Vec<Member>,
     candidates: BTreeMap<usize, Candidate>,
@@ -36,13 +42,16 @@ where
     E: Display + 'static,
 {
     pub(super) fn new(shards: &'a Shards, name: &'a str, work: &'a Arc<ShardWork<F>>, control: &'a Control) -> Self {
+        let id = random_id();
         Self {
             shards,
             name,
             work,
             control,
-            membership: Membership::new(shards, name),
-            has_joined: false,
+            id,
+            membership: Membership::new(shards),
+            start: Start::new(id, shards.count, name),
+            was_served: false,
             members: Vec::new(),
             candidates: BTreeMap::new(),
             moves: TaskTracker::new(),
@@ -50,7 +59,12 @@ where
     }
 
     pub(super) async fn serve(mut self) -> Result<()> {
-        let served = self.follow_members().await;
+        let heartbeat = self.membership.heartbeat();
+        let served = tokio::select! {
+            biased;
+            never = heartbeat => match never {},
+            served = self.follow_members() => served,
+        };
         // After a request to stop, the caller's own limit applies.
         let limit = if served.is_ok() { Duration::MAX } else { self.shards.move_within };
         let candidates = std::mem::take(&mut self.candidates).into_values();
@@ -67,30 +81,54 @@ where
         while let Some(polled) = control.unless_stopped(self.poll()).await {
             // After a failure, the last plan stays.
             polled.or_else(|error| self.tolerate(error))?;
-            control.sleep(POLL).await?;
+            control.sleep(self.start.pause(self.now())).await?;
         }
         Ok(())
     }
 
     async fn poll(&mut self) -> Result<()> {
-        if !self.membership.is_member() {
-            self.membership.join().await?;
-            if self.has_joined {
-                // After an outage, the other replicas need a moment to join again. Don't take their shards meanwhile.
-                return Ok(());
-            }
-            // A lazy client knows the limits of its store only now.
-            self.shards.election.lock.requested_ttl()?;
-            self.has_joined = true;
+        if !self.start.may_join() {
+            self.read().await?;
         }
-        let failed = self.work.failed_shards(self.shards.election.locks.clock().now());
-        self.membership.announce(&failed).await.or_else(|error| self.tolerate(error))?;
-        let members = self.membership.read().await?;
-        if self.membership.is_member() && members != self.members {
+        let member = member_label(self.id, self.shards.count, self.name);
+        let was_member = self.membership.holds(&member);
+        let mut labels = Vec::new();
+        if self.start.may_join() {
+            labels.push(member.clone());
+        }
+        if self.start.is_marked() {
+            labels.push(start_label(self.id, self.name));
+        }
+        labels.extend(failure_labels(self.id, &self.work.failed_shards(self.now())));
+        let announced = self.membership.announce(&labels).await;
+        self.was_served |= self.membership.holds_any();
+        announced.or_else(|error| self.tolerate(error))?;
+        // After an outage, the other replicas need a moment to join again. Don't take their shards meanwhile.
+        let has_rejoined = !was_member && !self.members.is_empty();
+        if has_rejoined || !self.membership.holds(&member) {
+            return Ok(());
+        }
+        let members = members(&self.read().await?);
+        if self.membership.holds(&member) && members != self.members {
             self.follow(&owners(&members));
             self.members = members;
         }
         Ok(())
+    }
+
+    async fn read(&mut self) -> Result<Vec<HolderInfo>> {
+        let holders = self.membership.read(self.start.needed_details()).await?;
+        // A lazy client knows the limits of its store only now.
+        let ttl = self.shards.election.lock.requested_ttl()?;
+        self.start.observe(&holders, self.now(), ttl);
+        if !self.start.is_marked() {
+            self.membership.withdraw(&start_label(self.id, self.name));
+        }
+        Ok(holders)
+    }
+
+    fn now(&self) -> Moment {
+        self.shards.election.locks.clock().now()
     }
 
     /// Returns the errors that would also end the candidate of an election, and logs the others.
@@ -102,7 +140,7 @@ where
             ErrorKind::Unauthorized if store.settings.awaits_credentials => true,
             _ => error.may_pass(),
         };
-        if !self.has_joined && !may_pass {
+        if !self.was_served && !may_pass {
             return Err(error);
         }
         if store.count_failure("shards", &error) {
@@ -113,7 +151,7 @@ where
     }
 
     fn follow(&mut self, owners: &[u64]) {
-        let share: BTreeSet<_> = (0..owners.len()).filter(|&shard| owners[shard] == self.membership.id).collect();
+        let share: BTreeSet<_> = (0..owners.len()).filter(|&shard| owners[shard] == self.id).collect();
         for (shard, candidate) in std::mem::take(&mut self.candidates) {
             if share.contains(&shard) {
                 self.candidates.insert(shard, candidate);
