@@ -35,9 +35,11 @@ const READ_AGAIN: Duration = Duration::from_secs(30);
 /// extra request is not worth it for a short wait.
 const SHORT_WAIT: Duration = Duration::from_millis(500);
 
-/// The number of locks in one page of a listing. Only one page is in flight, so that keep-alives don't queue behind a
-/// long listing.
+/// The number of locks in one page of a listing.
 const PAGE: usize = 100;
+
+/// Only this many pages are in flight, so that keep-alives don't queue behind a long listing.
+const PAGES_AT_ONCE: usize = 2;
 
 /// The number of locks that `list` reads at the same time if a page lacks them.
 const LISTED_AT_ONCE: usize = 16;
@@ -333,8 +335,9 @@ impl<S: SessionStore> LockBackend for SessionBackend<S> {
         let locks = async move {
             let session = this.0.any();
             let keys = this.0.store.keys(session.as_ref().map(|session| &session.handle), &prefix).await?;
-            let pages = futures_util::stream::iter(BTreeSet::from_iter(keys)).chunks(PAGE);
-            Ok::<_, Error>(pages.then(move |keys| this.clone().read_page(keys)).flatten())
+            let keys = Vec::from_iter(BTreeSet::from_iter(keys));
+            let pages: Vec<_> = keys.chunks(PAGE).map(|keys| this.clone().read_page(keys.to_vec())).collect();
+            Ok::<_, Error>(in_groups(pages.into_iter(), PAGES_AT_ONCE).flatten())
         };
         let is_in_use = |info: &Result<LockInfo>| {
             let is_free =
