@@ -41,6 +41,32 @@ groups:
           description: >-
             `dlock jobs KEY` shows its last runs, and `dlock retry KEY` repeats it, unless its line has `overlap`.
             The alert ends with the next success, or with `dlock forget KEY`.
+      - alert: DlockShardsOwnerless
+        expr: last_over_time(dlock_store_fleet_ownerless_shards[10m]) > 0
+        # The shards of a crashed replica move after its TTL.
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "No replica works on {{ $value }} of the shards {{ $labels.key }}"
+          description: "`dlock shards KEY` names them, and the replica that should own them."
+      - alert: DlockShardsFailing
+        expr: last_over_time(dlock_store_fleet_failing_shards[10m]) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The work keeps failing for {{ $value }} of the shards {{ $labels.key }}"
+          description: "`dlock shards KEY` names them, and the replicas whose logs have the errors."
+      - alert: DlockFleetVanished
+        # The series end if the exporter restarts. Unless it can't read the store, that also means no replica.
+        expr: >-
+          max_over_time(dlock_store_fleet_replicas[1d]) > 0
+          unless last_over_time(dlock_store_fleet_replicas[10m]) > 0
+          and on (job, instance) max_over_time(dlock_store_up[10m]) > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "The shards {{ $labels.key }} have no replica"
+          description: "Start the replicas again. If you have removed them on purpose, silence this alert for a day."
       - alert: DlockStoreDown
         expr: dlock_store_up == 0
         for: 2m

@@ -166,6 +166,15 @@ pub(crate) enum Command {
         /// The job's key
         key: String,
     },
+    /// Show which replica owns which shard
+    #[command(after_help = help::SHARDS)]
+    Shards {
+        /// The key that the program passes to `locks.shards` [default: list all fleets]
+        key: Option<String>,
+        /// Print JSON, one fleet per line
+        #[arg(long)]
+        json: bool,
+    },
     /// Show a lock's holders and waiters
     Show {
         /// The lock's key

@@ -26,7 +26,7 @@ Commands:
   cron                         run a crontab across replicas
   jobs, forget                 show or delete a job's run history
   pause, resume, retry         control a job on all machines
-  exporter                     serve metrics to Prometheus
+  shards, exporter             show who owns each shard; serve metrics
   init, doctor, check, bench   set up and test a store
   move, completions, manual    migrate a store; generate completions, man pages
 
@@ -183,6 +183,15 @@ Exit status:
       don't begin the last step until --switch exits with 0
   78  a store can't be used, both URLs lead to the same locks, or the old store
       was switched with another token_offset";
+
+pub(crate) const SHARDS: &str = "\
+Examples:
+  dlock shards          one line for each fleet
+  dlock shards orders   its replicas, and the shards that are in trouble
+
+Exit status:
+  0  each shard has an owner, or is moving
+  1  a shard is failing, stuck or ownerless, or the fleet has no replica";
 
 pub(crate) const EXPORTER: &str = "\
 Examples:

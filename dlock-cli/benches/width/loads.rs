@@ -29,6 +29,7 @@ pub(crate) const LOADS: &[Load] = &[
     ("python-list", 10, |world, size| world.python(size, &format!("assert len(list(locks.list('k/'))) == {size}"))),
     ("command-run", 1, run_command),
     ("command-ls", 10, ls),
+    ("command-shards", 8, shards),
     ("command-jobs", 2, jobs),
     ("command-exporter", 2, scrape),
     ("command-cron", 5, cron),
@@ -188,6 +189,15 @@ fn run_command(world: &World, size: usize) -> Cost {
 fn ls(world: &World, size: usize) -> Cost {
     let _guards = world.hold(size);
     world.command(&["ls", "--json", "k/"], size)
+}
+
+fn shards(world: &World, size: usize) -> Cost {
+    // Few renewals should compete with the listing. ZooKeeper's servers have a limit of their own.
+    let locks = world.client(&with_parameters(&world.near, if world.store.name == "zk" { "" } else { "ttl=1h" }));
+    let _runtime = world.runtime.enter();
+    let replica = locks.shards("k", size).spawn("a", |_, held| held.resigning());
+    wait_until("all shards have an owner", LIMIT, || replica.owned().len() == size);
+    world.command(&["shards", "k"], 2)
 }
 
 /// All jobs are running.

@@ -95,7 +95,7 @@ fn as_text(jobs: &[JobHistory], chosen: &str, has_replica: bool) -> String {
 }
 
 /// Puts as many parts on each indented line as fit. A part that is wider than the screen is broken between its words.
-fn filled<'a>(parts: impl Iterator<Item = &'a str>, separator: &str, width: usize) -> Vec<String> {
+pub(super) fn filled<'a>(parts: impl Iterator<Item = &'a str>, separator: &str, width: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for part in parts {
         let length = part.chars().count();

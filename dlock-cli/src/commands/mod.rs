@@ -16,6 +16,7 @@ mod manual;
 mod move_store;
 #[cfg(unix)]
 mod run;
+mod shards;
 mod show;
 mod steer;
 mod ticket;
@@ -134,6 +135,7 @@ async fn prepare(cli: &Cli) -> Result<(), Failure> {
             keys::refuse_ticket(key)?
         }
         Command::Ls { begin, .. } | Command::Jobs { begin, .. } => keys::refuse_ticket(begin)?,
+        Command::Shards { key: Some(key), .. } => keys::refuse_ticket(key)?,
         _ => {}
     }
     store::read_ahead(&cli.store).await?;
@@ -147,6 +149,7 @@ async fn prepare(cli: &Cli) -> Result<(), Failure> {
             std::slice::from_ref(key)
         }
         Command::Ls { begin, .. } | Command::Jobs { begin, .. } if !begin.is_empty() => std::slice::from_ref(begin),
+        Command::Shards { key, .. } => key.as_slice(),
         _ => &[],
     };
     environment::warn_about_outer_options(&cli.store, keys);
@@ -174,6 +177,7 @@ async fn run_command(cli: Cli) -> Result<ExitCode, Failure> {
         Command::Release { ticket, wait } => ticket::release(&store, &ticket, wait).await,
         Command::Jobs { begin, json } => jobs::jobs(&store, &begin, json).await,
         Command::Forget { key } => jobs::forget(&store, &key).await,
+        Command::Shards { key, json } => shards::shards(&store, key.as_deref(), json).await,
         Command::Deadlocks { json } => deadlocks::deadlocks(&store, json).await,
         Command::Ls { begin, json } => ls::ls(&store, &begin, json).await,
         Command::Show { key, json, quiet } => {

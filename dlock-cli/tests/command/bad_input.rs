@@ -109,7 +109,7 @@ fn each_command_that_uses_a_store_needs_a_url() {
         "--prefix shop cron /dev/null",
         "show --quiet k",
     ];
-    lines.extend(["ls", "jobs", "deadlocks", "init", "doctor", "check", "bench"]);
+    lines.extend(["ls", "jobs", "shards", "deadlocks", "init", "doctor", "check", "bench"]);
     lines.extend(["pause k", "resume k", "retry k", "forget k", "break k"]);
     lines.extend(cfg!(feature = "exporter").then_some("exporter --listen 0"));
     for line in lines {

@@ -36,6 +36,7 @@ mod prometheus;
 mod recipes;
 mod rollout;
 mod schedules;
+mod shards;
 mod shell;
 mod steering;
 mod stuck;

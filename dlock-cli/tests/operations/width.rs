@@ -20,6 +20,7 @@ fn independent_requests_go_out_together() {
         ("command-jobs", 200, 45),
         ("command-exporter", 200, 45),
         ("command-ls", 1_000, 70),
+        ("command-shards", 4_096, 70),
         ("command-cron", 500, 150),
         ("command-move", 300, 150),
     ];

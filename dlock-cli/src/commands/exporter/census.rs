@@ -1,7 +1,9 @@
 //! [`Census`]: adds up the locks of one listing.
 
+use super::fleets::{FleetCensus, FleetCount};
 use super::groups::Groups;
 use super::jobs::Jobs;
+use dlocks::__private::Fleets;
 use dlocks::{HolderId, LockInfo};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
@@ -19,6 +21,7 @@ pub(super) struct Census {
     /// That listing had every lock that was in use since this time.
     listed_at: Option<SystemTime>,
     hasher: RandomState,
+    pub(super) fleets: FleetCensus,
 }
 
 /// The result of one listing.
@@ -30,6 +33,9 @@ pub(super) struct Count {
     pub(super) unreadable: u64,
     began: HashMap<u64, SystemTime>,
     pub(super) jobs: Jobs,
+    pub(super) fleet_locks: Fleets,
+    /// Empty until the listing is finished.
+    pub(super) fleets: Vec<FleetCount>,
     /// The listing has every lock that was in use since this time. `None` while it may lack any lock.
     pub(super) complete_as_of: Option<SystemTime>,
 }
@@ -54,7 +60,8 @@ pub(super) struct Long {
 
 impl Census {
     pub(super) fn new(groups: Groups, name_after: Duration) -> Self {
-        Self { groups, name_after, began: HashMap::new(), listed_at: None, hasher: RandomState::new() }
+        let fleets = FleetCensus::default();
+        Self { groups, name_after, began: HashMap::new(), listed_at: None, hasher: RandomState::new(), fleets }
     }
 
     pub(super) fn begin(&mut self, now: SystemTime) -> Count {
@@ -67,6 +74,8 @@ impl Census {
             unreadable: 0,
             began: HashMap::new(),
             jobs: Jobs::default(),
+            fleet_locks: Fleets::default(),
+            fleets: Vec::new(),
             complete_as_of: Some(now),
         }
     }
@@ -86,6 +95,8 @@ impl Census {
         // A finished job keeps its lock on purpose, and nobody can be stuck in it.
         let working = || lock.holders.iter().filter(|holder| !holder.is_finished_job());
         let hold = working().map(|holder| (age(&holder.id, true, holder.since), &holder.label)).max();
+        // Replicas hold their shards for good.
+        let hold = if count.fleet_locks.add(lock) { None } else { hold };
         let waiters = || lock.waiters.iter().flatten();
         let wait = waiters().map(|waiter| (age(&waiter.id, false, waiter.since), &waiter.label)).max();
         // The standbys of a running job wait on purpose.
@@ -123,6 +134,7 @@ impl Census {
     pub(super) fn finish(&mut self, count: &mut Count) {
         self.began = std::mem::take(&mut count.began);
         self.listed_at = count.complete_as_of;
+        count.fleets = self.fleets.count(&count.fleet_locks, Instant::now());
     }
 }
 

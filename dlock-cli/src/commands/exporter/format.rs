@@ -1,6 +1,7 @@
 //! Writes metrics in Prometheus's text format.
 
 use super::census::{Count, GroupCount, Long};
+use super::fleets::FleetCount;
 use super::jobs::{Job, Jobs};
 use std::fmt::Write;
 use std::time::{Duration, SystemTime};
@@ -25,6 +26,15 @@ const OF_JOBS: [(&str, &str, Flag); 3] = [
     ("job_last_run_failed", "Whether the job's last finished run has failed or crashed", |job| job.has_failed),
     ("job_missed", "Whether no machine has started the job for its last scheduled time", |job| job.is_missed),
     ("job_paused", "Whether an operator has paused the job", |job| job.is_paused),
+];
+
+type Number = fn(&FleetCount) -> usize;
+
+const OF_FLEETS: [(&str, &str, Number); 4] = [
+    ("fleet_replicas", "Replicas that share the shards", |fleet| fleet.replicas),
+    ("fleet_unjoined_starts", "Recent starts of replicas that have not joined", |fleet| fleet.starts),
+    ("fleet_ownerless_shards", "Shards that stay without an owner, or are stuck", |fleet| fleet.ownerless),
+    ("fleet_failing_shards", "Shards whose work keeps failing on a replica", |fleet| fleet.failing),
 ];
 
 /// `count` is `None` if the store could not be read. The page then has no series of locks, because zeros would end
@@ -62,6 +72,7 @@ pub(super) fn page(count: Option<&Count>, took: Duration) -> String {
         }
     }
     page.jobs(&count.jobs, now);
+    page.fleets(&count.fleets);
     page.0
 }
 
@@ -100,6 +111,16 @@ impl Page {
         // An alert outlasts a series that is gone, so a job that is no longer due needs a zero.
         for job in jobs.named.iter().filter(|job| job.has_period) {
             self.sample(name, &[("key", &job.key)], job.overdue_at.map_or(0.0, |at| (now - timestamp(at)).max(0.0)));
+        }
+    }
+
+    fn fleets(&mut self, fleets: &[FleetCount]) {
+        if fleets.is_empty() {
+            return;
+        }
+        for (name, help, number) in OF_FLEETS {
+            self.header(name, help);
+            fleets.iter().for_each(|fleet| self.sample(name, &[("key", &fleet.key)], number(fleet) as f64));
         }
     }
 

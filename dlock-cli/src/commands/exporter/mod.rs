@@ -1,6 +1,7 @@
 //! `dlock exporter`: serves the state of all locks of a store to Prometheus.
 
 mod census;
+mod fleets;
 mod format;
 mod groups;
 mod jobs;

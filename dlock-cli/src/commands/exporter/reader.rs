@@ -103,11 +103,12 @@ async fn read(locks: &Locks, census: &mut Census, pace: &Pace) -> dlocks::Result
         }
     }
     awaited.iter().for_each(|lock| census.add(&mut count, lock, SystemTime::now()));
+    census.fleets.complete(&mut count.fleet_locks, locks).await?;
     count.complete_as_of = count.complete_as_of.min(pace.complete_as_of());
     census.finish(&mut count);
     Ok(count)
 }
 
-fn is_unreadable(error: &dlocks::Error) -> bool {
+pub(super) fn is_unreadable(error: &dlocks::Error) -> bool {
     matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::Unsupported) && error.operation() != Some("connect")
 }
