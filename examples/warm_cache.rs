@@ -4,7 +4,7 @@
 use dlocks::Locks;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::OnceCell;
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
@@ -31,8 +31,12 @@ impl Loads {
                 None => load.await,
             }
         };
-        let lock = locks.lock(format!("cache/{key}")).wait_at_most(Duration::from_secs(60));
-        self.cell(key).get_or_try_init(|| lock.run_fallible(unless_loaded)).await.cloned()
+        let deadline = Instant::now() + Duration::from_secs(60); // the callers try in turn, so their turns count too
+        let under_lock = || async {
+            let left = deadline.checked_duration_since(Instant::now()).ok_or("timed out waiting for the cache")?;
+            locks.lock(format!("cache/{key}")).wait_at_most(left).run_fallible(unless_loaded).await
+        };
+        self.cell(key).get_or_try_init(under_lock).await.cloned()
     }
 
     fn cell(&self, key: &str) -> Arc<OnceCell<String>> {

@@ -4,7 +4,7 @@
 
 use dlocks::{LockGuard, Locks};
 use std::hash::{BuildHasher, RandomState};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
@@ -16,18 +16,22 @@ pub(crate) struct Ids {
     locks: Locks,
     workers: u64,
     worker: Option<(u64, LockGuard)>,
+    usable_from: Instant,
     last: u64,
 }
 
 impl Ids {
     pub(crate) fn new(locks: Locks, workers: u64) -> Self {
         assert!((1..=1_024).contains(&workers));
-        Self { locks, workers, worker: None, last: 0 }
+        Self { locks, workers, worker: None, usable_from: Instant::now(), last: 0 }
     }
 
     /// Returns 41 bits of milliseconds, 12 of a counter, and 10 of the worker id.
     pub(crate) async fn next(&mut self) -> Result<u64, Error> {
         loop {
+            if Instant::now() < self.usable_from {
+                tokio::time::sleep_until(self.usable_from.into()).await; // a cancelled call keeps the lock
+            }
             // Read the clock before you check the lock.
             let now = u64::try_from((UNIX_EPOCH + EPOCH).elapsed()?.as_millis())?;
             let next = (self.last + 1).max(now << 12);
@@ -42,11 +46,11 @@ impl Ids {
         }
     }
 
-    async fn claim(&self) -> Result<(u64, LockGuard), Error> {
+    async fn claim(&mut self) -> Result<(u64, LockGuard), Error> {
         let first = RandomState::new().hash_one(()) % self.workers;
         for worker in (first..self.workers).chain(0..first) {
             if let Some(guard) = self.locks.lock(format!("worker/{worker}")).ttl(TTL).try_acquire().await? {
-                tokio::time::sleep(guard.ttl() + CLOCK_SKEW).await;
+                self.usable_from = Instant::now() + guard.ttl() + CLOCK_SKEW;
                 return Ok((worker, guard));
             }
         }

@@ -64,7 +64,7 @@ const INCLUDED: [(&str, &str, &str); 7] = [
     ("beside_session_lock", "guides/replace-your-lock.md", "fn book("),
     ("beside_transaction_lock", "reference/other-locks.md", "fn book("),
     ("without_old_lock", "guides/replace-your-lock.md", "fn book_without_old_lock("),
-    ("partitions", "guides/recipes.md", "const CLAIM"),
+    ("partitions", "guides/recipes.md", "const OFFSET"),
     ("named_locks", "reference/other-locks.md", "struct NamedLocks"),
 ];
 

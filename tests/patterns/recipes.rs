@@ -21,7 +21,7 @@ use std::io::Write;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 use warm_cache::Loads;
 
@@ -49,7 +49,7 @@ pub(crate) fn write_ids(locks: &dlocks::blocking::Locks, file: &Path) {
     while runtime.block_on(ids.next()).is_err() {
         std::thread::sleep(Duration::from_millis(20));
     }
-    // If the call has to claim the id again, the timeout drops it, and so leaves the id to the successor.
+    // If the call has to claim the id again, the timeout ends this loop, which leaves the id to the successor.
     while let Ok(Ok(id)) = runtime.block_on(async { tokio::time::timeout(Duration::from_secs(1), ids.next()).await }) {
         file.write_all(format!("{id}\n").as_bytes()).unwrap();
         std::thread::sleep(Duration::from_micros(500));
@@ -93,6 +93,28 @@ fn ids_are_unique_with_clocks_a_second_apart_and_across_restarts_of_redis() {
     let all = ids.concat();
     println!("{} ids", all.len());
     assert_eq!(BTreeSet::from_iter(&all).len(), all.len());
+}
+
+#[tokio::test]
+async fn ids_arrive_although_each_call_gives_up_before_the_wait_is_over() {
+    let mut ids = worker_ids::Ids::new(Locks::new(Memory::new()).unwrap(), 4);
+    let began = Instant::now();
+    while tokio::time::timeout(Duration::from_secs(1), async { ids.next().await.unwrap() }).await.is_err() {
+        assert!(began.elapsed() < Duration::from_secs(30), "each call starts its wait again");
+    }
+    assert!(began.elapsed() >= Duration::from_secs(7));
+}
+
+#[tokio::test]
+#[ignore = "full: waits for the recipe's limit of a minute"]
+async fn callers_of_the_cache_keep_their_limit_while_the_store_is_down() {
+    let (mut server, url) = Store::named("redis-volatile").unwrap().start();
+    let locks = dlocks::connect(&url).await.unwrap();
+    server.kill();
+    let loads = Loads::default();
+    let get = |_| loads.get(&locks, "price", || async { Ok(None) }, async { Ok("42".to_owned()) });
+    let values = tokio::time::timeout(Duration::from_secs(90), join_all((0..200).map(get))).await.unwrap();
+    assert!(values.iter().all(Result::is_err));
 }
 
 /// Lets 200 callers on these replicas miss the cache. Returns how often they have loaded the value.
