@@ -76,11 +76,13 @@ pub enum Piece {
     Once,
     /// A job that runs itself, with a limit on its attempts.
     Spawn,
+    /// A replica of shards.
+    Shards,
 }
 
 impl Piece {
     /// Every piece.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Job,
         Self::Close,
         Self::Ticket,
@@ -91,6 +93,7 @@ impl Piece {
         Self::Any,
         Self::Once,
         Self::Spawn,
+        Self::Shards,
     ];
 }
 

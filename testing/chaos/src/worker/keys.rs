@@ -43,6 +43,11 @@ pub(super) const SCOPES: [&str; 3] = ["scope/1", "scope/2", "scope/3"];
 
 pub(super) const ELECTION: &str = "leader";
 
+/// The key of the shards, and the keys of their locks.
+pub(super) const FLEET: &str = "fleet";
+pub(super) const SHARDS: [&str; 4] =
+    ["fleet/dlock-shard-0", "fleet/dlock-shard-1", "fleet/dlock-shard-2", "fleet/dlock-shard-3"];
+
 /// The modes in which workers request the lock of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Usage {
@@ -56,7 +61,7 @@ pub enum Usage {
 
 /// Returns each key once.
 pub fn keys() -> Vec<(&'static str, Usage)> {
-    let exclusive = [&JOBS[..], &TICKETS, &SEVERAL, &SCOPES, &ONCE, &[SPAWNED, ELECTION, ANY[0]]].concat();
+    let exclusive = [&JOBS[..], &TICKETS, &SEVERAL, &SCOPES, &ONCE, &SHARDS, &[SPAWNED, ELECTION, ANY[0]]].concat();
     let exclusive: std::collections::BTreeSet<_> = exclusive.into_iter().collect();
     let exclusive = exclusive.into_iter().chain(ORDERS.iter().map(String::as_str)).map(|key| (key, Usage::Exclusive));
     PLAIN.into_iter().chain([(BURST, Usage::ReadersAndWriters)]).chain(exclusive).collect()

@@ -7,6 +7,7 @@ mod job;
 mod once;
 mod scope;
 mod several;
+mod shards;
 mod spawned;
 mod ticket;
 
@@ -21,7 +22,7 @@ pub(super) fn is_supported(piece: Piece, locks: &Locks) -> bool {
     let capabilities = locks.capabilities();
     match piece {
         Piece::Job | Piece::Close | Piece::Ticket | Piece::Adoption => locks.backend().can_park(),
-        Piece::Scope => capabilities.shared && capabilities.shows.label,
+        Piece::Scope | Piece::Shards => capabilities.shared && capabilities.shows.label,
         Piece::Once | Piece::Spawn => locks.backend().notes().is_some(),
         Piece::All | Piece::Any | Piece::Election => true,
     }
@@ -43,6 +44,7 @@ impl Task {
                 Piece::Spawn => self.spawn_job(&mut rng).boxed(),
                 Piece::Scope => self.work_in_scope(&mut rng).boxed(),
                 Piece::Election => self.lead(&mut rng).boxed(),
+                Piece::Shards => self.share_shards(&mut rng).boxed(),
             };
             if self.served(&format!("{piece:?}"), round).await == Some(true) {
                 self.record(self.next_id(), WorkerEvent::PieceUsed { piece });
