@@ -47,6 +47,12 @@ impl<T: Clone + Send + Sync> SharedAttempt<T> {
         attempt.get_or_insert_with(|| start().shared()).clone()
     }
 
+    /// Forgets the attempt and its result.
+    pub(crate) fn clear(&self) {
+        let attempt = locked(&self.0).take();
+        drop(attempt);
+    }
+
     /// The attempt that [`reuse`](Self::reuse) has returned last.
     pub(crate) fn latest(&self) -> Option<Shared<BoxFuture<'static, T>>> {
         locked(&self.0).clone()

@@ -50,6 +50,8 @@ fn block_on<T: Send + 'static>(
     future: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
     runtime.check()?;
+    // The thread of a closed client has ended, but a guard or a second `close` still has a result.
+    let Some(_thread) = runtime.keep() else { return block_on(&ClientRuntime::own_thread()?, future) };
     let future = future.in_current_span();
     let (send, mut result) = tokio::sync::oneshot::channel();
     // A blocking channel for each `T` would take long to compile. So this one only closes when the task ends.

@@ -64,14 +64,14 @@ enum Assistant {
 }
 
 impl<T: Send + 'static> Assisted<T> {
-    pub(super) fn new(request: BoxFuture<Result<T>>, calls: &Calls) -> Self {
+    pub(super) fn new(request: BoxFuture<Result<T>>, calls: &Calls, runtime: Handle) -> Self {
         let stage = Mutex::new(CallStage::Running(request, calls.tracker.token()));
         let state = Arc::new(CallState { stage, cleanup: OnceLock::new() });
         let signal = Arc::new(Signal {
             state: Arc::downgrade(&state),
             tasks: Mutex::new(Pollers { caller: Waker::noop().clone(), assistant: Assistant::Unneeded }),
             clock: calls.clock.clone(),
-            runtime: calls.runtime.handle().clone(),
+            runtime,
             tracker: calls.tracker.clone(),
         });
         Self { state, signal }

@@ -2,9 +2,10 @@
 
 use super::assisted::Assisted;
 use super::cleanups::Cleanups;
-use super::runtime::{ClientRuntime, cooperate, runtime_is_stalled, stall_clock};
+use super::runtime::{ClientRuntime, Running, cooperate, runtime_is_stalled, stall_clock};
 use crate::{BoxFuture, Cancel, Clock, Effect, Error, LockKey, Result};
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio_util::task::TaskTracker;
@@ -43,6 +44,14 @@ impl Calls {
         });
     }
 
+    /// Ends the thread of a closed client after the last call, although the program may keep the client's handles.
+    pub(super) fn retire_runtime(self) {
+        self.runtime.clone().detach(async move {
+            self.tracker.wait().await;
+            self.runtime.retire();
+        });
+    }
+
     /// Resolves if the runtime is found parked or blocked while it `is_needed`. A backend's own time limit may need
     /// that runtime. The caller's task polls this future, so a task that was blocked together with the runtime goes on
     /// waiting.
@@ -74,7 +83,7 @@ pub(crate) struct Call<T: Send + 'static> {
     /// `None` once the call has started.
     future: Option<BoxFuture<Result<T>>>,
     /// `None` before the call starts, and after the caller has its result.
-    running: Option<Assisted<T>>,
+    running: Option<(Assisted<T>, Arc<Running>)>,
     /// See [`Calls::stalled`]. `None` until the call has to wait.
     stalled: Option<BoxFuture<()>>,
     /// Fires if the caller leaves before the end of the call.
@@ -94,7 +103,8 @@ impl<T: Send + 'static> Call<T> {
 
     fn start(&mut self) {
         if let Some(future) = self.future.take() {
-            self.running = Some(Assisted::new(future, &self.calls));
+            let runtime = self.calls.runtime.running();
+            self.running = Some((Assisted::new(future, &self.calls, runtime.handle.clone()), runtime));
         }
     }
 
@@ -110,7 +120,7 @@ impl<T: Send + 'static> Call<T> {
     }
 
     fn finish_in_background(&mut self) {
-        if let Some(running) = self.running.take() {
+        if let Some((running, _runtime)) = self.running.take() {
             self.cancel.iter().for_each(Cancel::fire);
             // If the runtime has shut down, the call's entry in the store expires after its TTL.
             running.leave(self.lock.take().map(|(cleanups, key)| cleanups.begin(&key)));
@@ -132,13 +142,13 @@ impl<T: Send + 'static> Call<T> {
         }
         self.start();
         let Self { calls, running, stalled, .. } = &mut *self;
-        let _runtime = calls.runtime.enter();
-        let call = running.take().expect("a call is not polled after its end");
+        let (call, runtime) = running.take().expect("a call is not polled after its end");
+        let _entered = runtime.handle.enter();
         if let Poll::Ready(result) = call.poll(context) {
             *stalled = None;
             return Poll::Ready(result);
         }
-        *running = Some(call);
+        *running = Some((call, runtime.clone()));
         ready!(stalled.get_or_insert_with(|| calls.stalled(|| true)).as_mut().poll(context));
         calls.runtime.check().map_err(|error| error.with_effect(Effect::Unknown))?;
         self.finish_in_background();

@@ -4,12 +4,12 @@
 //! (rule T8). And a process that exits before their end leaves its entry in the store (rule T9).
 
 use super::exit_warning::ExitWarning;
+use super::runtime::ClientRuntime;
 use crate::{LockKey, Moment, locked};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 /// The longest chain of cleanups: a cancelled request is granted anyway, its lease is released, and the release
@@ -92,7 +92,7 @@ pub(crate) struct Cleanup {
 }
 
 impl Cleanups {
-    pub(super) fn new(runtime: Handle) -> Self {
+    pub(super) fn new(runtime: &ClientRuntime) -> Self {
         Self(Arc::new(SharedCleanups { list: Mutex::default(), exit_warning: ExitWarning::new(runtime) }))
     }
 

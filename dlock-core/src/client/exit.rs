@@ -86,7 +86,8 @@ impl Exit {
         let store = client.store.upgrade()?;
         store.is_exiting.store(true, Ordering::SeqCst);
         let queues = client.queues.upgrade();
-        let is_idle = store.calls.tracker.is_empty() && queues.as_ref().is_none_or(|queues| queues.is_empty());
+        let has_no_work = store.calls.tracker.is_empty() && queues.as_ref().is_none_or(|queues| queues.is_empty());
+        let is_idle = has_no_work || store.runtime().keep().is_none();
         let round_ends = Arc::new(Mutex::new(Instant::now() + ROUND));
         let finish = || finish(store.clone(), queues.clone().unwrap_or_default(), round_ends.clone());
         let task = (!is_idle).then(|| store.runtime().spawn(finish()));

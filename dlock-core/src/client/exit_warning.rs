@@ -4,7 +4,7 @@
 //! releases and withdrawals of such a client.
 
 use super::destructors::with_thread_locals;
-use super::runtime::has_ended;
+use super::runtime::{ClientRuntime, has_ended};
 use crate::LockKey;
 use crate::flow::status::Flag;
 use crate::types::fork::Process;
@@ -13,8 +13,8 @@ use tokio::runtime::Handle;
 
 /// A client logs this warning once at most.
 pub(super) struct ExitWarning {
-    /// The runtime of the client.
-    runtime: Handle,
+    /// The runtime of the client, unless it has its own thread.
+    runtime: Option<Handle>,
     process: Process,
     /// Set if the client has no thread of its own, and the store keeps the locks of a process that has ended.
     pub(super) is_needed: Flag,
@@ -23,7 +23,8 @@ pub(super) struct ExitWarning {
 }
 
 impl ExitWarning {
-    pub(super) fn new(runtime: Handle) -> Self {
+    pub(super) fn new(runtime: &ClientRuntime) -> Self {
+        let runtime = (!runtime.has_own_thread()).then(|| runtime.running().handle.clone());
         Self { runtime, process: Process::current(), is_needed: Flag::default(), is_over: AtomicBool::new(false) }
     }
 
@@ -34,7 +35,7 @@ impl ExitWarning {
     /// Call this when a cleanup ends without the store's confirmation. In a forked child, it belongs to the parent.
     pub(super) fn cleanup_has_ended(&self, key: &LockKey) {
         let is_due = self.is_needed.is_set() && !self.is_over.load(Ordering::Relaxed) && self.process.is_current();
-        if is_due && has_ended(&self.runtime) && !self.is_over.swap(true, Ordering::Relaxed) {
+        if is_due && self.runtime.as_ref().is_some_and(has_ended) && !self.is_over.swap(true, Ordering::Relaxed) {
             let key = key.clone();
             with_thread_locals(move || {
                 tracing::warn!(

@@ -11,7 +11,7 @@
 //! | `acquisition` | waits in the store's queue for one lease |
 //! | `store` | sends each request when the limiter has a slot for it |
 //! | `moved` | refuses the lock if it has moved to another store |
-//! | `lazy` | connects the backend at its first use |
+//! | `lazy` | connects the backend at its first use, and drops it at `close` |
 //!
 //! The other modules end a hold, or serve several steps:
 //!

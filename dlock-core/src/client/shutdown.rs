@@ -207,7 +207,13 @@ impl Store {
         let short_wait = self.shutdown.one_response().max(op_timeout / 5);
         let limit = if is_down { self.clock.now() + short_wait } else { Moment::MAX };
         let backend = self.backend.clone();
-        let mut close = async move { backend.close().await }.boxed();
+        let calls = self.calls.clone();
+        let close = async move {
+            let closed = backend.close().await;
+            calls.retire_runtime();
+            closed
+        };
+        let mut close = close.boxed();
         if let Some(closed) = self.clock.timeout_at(limit, &mut close).await {
             return closed;
         }

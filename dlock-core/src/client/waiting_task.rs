@@ -37,7 +37,8 @@ impl LocalQueue {
     fn send_at_once(self: &Arc<Self>, wanted: Wanted) {
         let runtime = self.store.runtime();
         let mut request = self.run_request(wanted);
-        let _runtime = runtime.enter();
+        let running = runtime.running();
+        let _runtime = running.handle.enter();
         if request.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
             self.spawn_request(request);
             runtime.share_newest_task();

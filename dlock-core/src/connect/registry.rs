@@ -164,7 +164,7 @@ impl Registry {
         let backend: Arc<dyn LockBackend> = if settings.lazy == Some(true) {
             Arc::new(lazy.insert(LazyBackend::new(self.name_of(&settings.url)?, connect)).clone())
         } else if runtime.has_own_thread() {
-            connect().await?
+            Arc::new(LazyBackend::of(connect().await?))
         } else {
             self.connect_stores(&settings.url).await?
         };

@@ -154,7 +154,11 @@ impl Task {
         });
         match runtime.for_work() {
             Some(program) if !is_on_client => drop(program.spawn(run)),
-            _ => drop(runtime.spawn(run)),
+            _ => {
+                // After `close`, the task must still report how it has ended.
+                let thread = runtime.keep();
+                runtime.spawn(run.map(move |()| drop(thread)));
+            }
         }
         task
     }
