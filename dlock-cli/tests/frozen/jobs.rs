@@ -1,6 +1,6 @@
 //! The histories and the orders of jobs.
 
-use crate::sample::{HELD, Sample, assert_has, has};
+use crate::sample::{HELD, Sample, assert_has, has, read};
 use serde_json::{Value, json};
 
 const WAITS_FOR_AN_OPERATOR: i32 = 77;
@@ -39,6 +39,25 @@ fn pause_attempts_and_retry_stay_in_force() {
         let retried = sample.expect(0, &["run", "--once-for=1", "--attempts=2", "retried", "--", "echo", "ran"]);
         assert_eq!(retried, "ran\n");
     }
+}
+
+/// The long ids share a page, so some of them are on the pages below it.
+#[test]
+fn archived_ids_do_not_run_again() {
+    let sample = Sample::local_jobs("local-archive");
+    for id in read("local-archive.ids").lines() {
+        assert!(!sample.runs("import", &format!("--once-for={id}")), "{id}");
+    }
+    assert!(sample.runs("import", "--once-for=batch-36"));
+}
+
+#[test]
+fn run_whose_background_work_was_ended_waits_for_a_retry() {
+    let sample = Sample::local_jobs("local-awaits-retry");
+    sample.assert_is_whole();
+    sample.expect(WAITS_FOR_AN_OPERATOR, &["run", "--once-for=1", "import", "--", "true"]);
+    sample.expect(0, &["retry", "import"]);
+    assert!(sample.runs("import", "--once-for=1"));
 }
 
 /// A field that the checkout does not read would be lost when it rewrites the note.

@@ -28,7 +28,7 @@ pub(crate) fn restore(store: &str, server: &dyn TestServer, name: &str) -> Optio
     None
 }
 
-fn downcast<S: TestServer>(server: &dyn TestServer) -> &S {
+pub(crate) fn downcast<S: TestServer>(server: &dyn TestServer) -> &S {
     (server as &dyn Any).downcast_ref().unwrap()
 }
 

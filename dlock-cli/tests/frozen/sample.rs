@@ -9,6 +9,8 @@ use tempfile::TempDir;
 /// The exit code of `dlock` for a lock that others hold, or a job that is paused.
 pub(crate) const HELD: i32 = 75;
 
+pub(crate) const MISCONFIGURED: i32 = 78;
+
 pub(crate) fn path(file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/frozen/samples").join(file)
 }
@@ -22,7 +24,7 @@ pub(crate) struct Sample {
     pub(crate) url: String,
     folder: TempDir,
     _session: Option<Child>,
-    _server: Option<Box<dyn TestServer>>,
+    pub(crate) server: Option<Box<dyn TestServer>>,
 }
 
 impl Sample {
@@ -36,7 +38,7 @@ impl Sample {
             url: format!("local:{}?{PATIENT}", file.display()),
             folder,
             _session: None,
-            _server: None,
+            server: None,
         }
     }
 
@@ -53,7 +55,7 @@ impl Sample {
         let (server, url) = Store::named(store).unwrap().start();
         let session = crate::restore::restore(store, &*server, name);
         let url = with_parameters(&url, PATIENT);
-        Self { name: name.to_owned(), url, folder: TempDir::new().unwrap(), _session: session, _server: Some(server) }
+        Self { name: name.to_owned(), url, folder: TempDir::new().unwrap(), _session: session, server: Some(server) }
     }
 
     /// The names and the texts of the notes in a `local:` file.

@@ -1,8 +1,11 @@
 //! What each store with a server has kept.
 
+use crate::restore::downcast;
 use crate::sample::{HELD, Sample, read};
+use dlock_fixtures::{RedisServer, wait_until};
 use std::io::Read;
 use std::process::Stdio;
+use std::time::Duration;
 
 const LOST: i32 = 76;
 
@@ -37,6 +40,8 @@ samples! {
     "redis" assert_ticket_is_valid: redis_ticket;
     "redis" assert_step_keeps_its_ticket: redis_step;
     "redis" assert_deadlock_is_found: redis_waits;
+    "redis" assert_evicted_locks_come_back: redis_copies;
+    "redis" assert_new_replica_takes_its_share: redis_shards;
     "etcd" assert_locks_are_whole: etcd_first_layout etcd_locks;
     "etcd" assert_job_is_done: etcd_notes;
     "zk" assert_locks_are_whole: zk_first_layout zk_locks;
@@ -45,6 +50,8 @@ samples! {
     "consul" assert_job_is_done: consul_notes;
     "sql" assert_locks_are_whole: postgres_locks postgres_index mariadb_locks mariadb_index;
     "sql" assert_job_is_done: postgres_notes mariadb_notes;
+    "sql" assert_posted_request_is_granted: postgres_inbox;
+    "sql" assert_promotion_pauses_grants: postgres_marker;
     "mongo" assert_locks_are_whole: mongo_locks mongo_index;
     "mongo" assert_job_is_done: mongo_notes;
     "nats" assert_locks_are_whole: nats_locks;
@@ -53,6 +60,7 @@ samples! {
     "kube" assert_job_is_done: kube_notes;
     "dynamo" assert_locks_are_whole: dynamo_locks;
     "dynamo" assert_job_is_done: dynamo_notes;
+    "dynamo" assert_posted_release_counts_and_region_stays: dynamo_inbox;
     "firestore" assert_locks_are_whole: firestore_locks;
     "firestore" assert_job_is_done: firestore_notes;
     "cosmos" assert_locks_are_whole: cosmos_locks;
@@ -109,6 +117,68 @@ fn assert_deadlock_is_found(name: &str) {
     sample.assert_is_whole();
 }
 
+fn assert_evicted_locks_come_back(name: &str) {
+    let sample = Sample::on_server(name);
+    let server = downcast::<RedisServer>(sample.server.as_deref().unwrap());
+    assert_eq!(server.command(&["DEL", "job", "readers"]), "2");
+    sample.assert_is_whole();
+}
+
+/// The sample's replica has 10 of 16 shards, because the others keep failing there.
+fn assert_new_replica_takes_its_share(name: &str) {
+    const FAILING: [usize; 6] = [0, 3, 5, 6, 9, 14];
+    let sample = Sample::on_server(name);
+    sample.assert_is_whole();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let _entered = runtime.enter();
+    let locks = runtime.block_on(dlocks::connect(&sample.url)).unwrap();
+    let replica = locks.shards("orders", 16).spawn("replica b", async |_, held| held.resigning().await);
+    wait_until("it has the failing shards, and no held one", Duration::from_secs(30), || replica.owned() == FAILING);
+    let has_waiter =
+        |shard: &usize| sample.json("show", &format!("orders/dlock-shard-{shard}"))["waiters"][0].is_object();
+    assert!((0..16).filter(has_waiter).count() <= 8, "it must leave a share to the sample's replica");
+}
+
+/// Lets the checkout write the busy record, and so apply its inbox. Returns whether the sender then holds the lock.
+#[cfg(any(feature = "sql", feature = "dynamo"))]
+fn is_sender_a_holder_after_a_write(sample: &Sample) -> bool {
+    sample.expect(0, &["run", "--try", "--shared", "busy", "--", "true"]);
+    sample.json("show", "busy")["holders"].as_array().unwrap().iter().any(|holder| holder["label"] == "distant")
+}
+
+/// The post creates an entry only if the receipts beside it are read too.
+#[cfg(feature = "sql")]
+fn assert_posted_request_is_granted(name: &str) {
+    let sample = Sample::on_server(name);
+    sample.assert_is_whole();
+    assert!(is_sender_a_holder_after_a_write(&sample));
+}
+
+/// The promotion is in the future, so its pause has not ended.
+#[cfg(feature = "sql")]
+fn assert_promotion_pauses_grants(name: &str) {
+    let sample = Sample::on_server(name);
+    let lazy = dlock_fixtures::with_parameters(&sample.url, "lazy=true");
+    let error = dlocks::blocking::connect(&lazy).unwrap().lock("job").try_acquire().unwrap_err();
+    assert!(error.kind() == dlocks::ErrorKind::Unavailable && error.to_string().contains("failover"), "{error}");
+}
+
+#[cfg(feature = "dynamo")]
+fn assert_posted_release_counts_and_region_stays(name: &str) {
+    const GLOBAL: &str = r#"{"Table":{"Replicas":[{"RegionName":"eu-west-1"},{"RegionName":"us-east-1"}]}}"#;
+    let mut sample = Sample::on_server(name);
+    let port = sample.server.as_ref().unwrap().port();
+    let proxy = dlock_fixtures::HttpProxy::start(port);
+    proxy.refuse(|request| request.contains("DescribeTable").then(|| (200, GLOBAL.to_owned())));
+    let in_region =
+        |region: &str| format!("dynamodb://test:secret@locks?region={region}&endpoint=http://{}", proxy.address());
+    sample.url = in_region("us-east-1");
+    sample.expect(crate::sample::MISCONFIGURED, &["run", "--try", "other", "--", "true"]);
+    sample.url = dlock_fixtures::with_parameters(&in_region("eu-west-1"), dlock_fixtures::PATIENT);
+    sample.assert_is_whole();
+    assert!(!is_sender_a_holder_after_a_write(&sample));
+}
+
 /// The item has no time of its last write. It must neither be purged at once, nor stay forever.
 #[cfg(feature = "dynamo")]
 #[tokio::test]
@@ -116,7 +186,6 @@ fn assert_deadlock_is_found(name: &str) {
 async fn dynamo_item_without_a_time_ages_from_the_first_purge_on() {
     use dlocks::backend::record::Purge;
     use futures_util::TryStreamExt;
-    use std::time::Duration;
 
     let sample = Sample::on_server("dynamo-locks");
     let store = dlocks::dynamo::DynamoStore::connect(&sample.url.parse().unwrap()).await.unwrap();

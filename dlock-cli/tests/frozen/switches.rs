@@ -1,6 +1,6 @@
 //! The switch of a move, as a lock alone and as a note alone. If a client overlooked it, tokens would go back.
 
-use crate::sample::{Sample, read};
+use crate::sample::{MISCONFIGURED, Sample, read};
 use dlock_fixtures::with_parameters;
 use serde_json::Value;
 
@@ -53,6 +53,14 @@ fn doctor_names_the_offset_that_a_url_lacks() {
         let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         assert!(printed.contains(&stores.offset.to_string()), "{name}: {printed}");
     }
+}
+
+#[test]
+fn client_of_the_old_store_alone_is_refused() {
+    let stores = Move::of("switch-refusal");
+    let output = stores.old.output(&["run", "job", "--", "true"]);
+    let names_offset = String::from_utf8_lossy(&output.stderr).contains(&stores.offset.to_string());
+    assert!(output.status.code() == Some(MISCONFIGURED) && names_offset, "{output:?}");
 }
 
 #[test]
