@@ -6,6 +6,7 @@ mod bursts;
 mod counted;
 mod distant;
 mod exits;
+mod footprint;
 mod messages;
 mod own_release;
 mod recipes;

@@ -12,9 +12,9 @@ use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-const URL: &str = "DLOCK_PIECES_URL";
+pub(crate) const URL: &str = "DLOCK_PIECES_URL";
 /// The test harness writes lines of its own.
-const ANSWER: &str = "answer: ";
+pub(crate) const ANSWER: &str = "answer: ";
 
 pub(crate) struct Worker {
     child: Child,
@@ -41,6 +41,10 @@ impl Worker {
             lines.filter_map(|line| Some(line.split_once(ANSWER)?.1.to_owned())).try_for_each(|line| send.send(line))
         });
         Self { input: child.stdin.take().unwrap(), child, answers }
+    }
+
+    pub(crate) fn id(&self) -> u32 {
+        self.child.id()
     }
 
     pub(crate) fn send(&mut self, line: &str) {
