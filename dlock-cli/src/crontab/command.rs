@@ -1,5 +1,6 @@
 //! The command of a job's line, and the name that it gives to the job.
 
+use super::encoding::Encoding;
 use super::{BLANKS, Variables, first_word, options};
 use std::ffi::OsString;
 use std::os::unix::fs::PermissionsExt;
@@ -13,7 +14,7 @@ const SHELL_WORDS: [&str; 35] = [
 ];
 
 /// Returns the text for the shell.
-pub(super) fn read(text: &str, warnings: &mut Vec<String>) -> Result<String, String> {
+pub(super) fn read(text: &str, encoding: Encoding, warnings: &mut Vec<String>) -> Result<String, String> {
     // With this option, cronie sends less mail.
     let text = if let ("-n", rest) = first_word(text) { rest } else { text };
     if text.is_empty() || text.starts_with('#') {
@@ -36,7 +37,9 @@ pub(super) fn read(text: &str, warnings: &mut Vec<String>) -> Result<String, Str
         is_escaped = c == '\\' && !is_escaped;
         command.push(c);
     }
-    if is_escaped {
+    // In Shift JIS, GBK and Big5, the second byte of a character may be that of a backslash.
+    let may_end_in_character = encoding == Encoding::Other && text.chars().nth_back(1).is_some_and(|c| !c.is_ascii());
+    if is_escaped && !may_end_in_character {
         return Err("the line ends with \\, but a crontab has no continued lines; join them".to_owned());
     }
     if has_bare_percent {
@@ -51,10 +54,11 @@ fn has_options(comment: &str) -> bool {
     options::in_comment(comment).is_some_and(|words| options::Heading::default().add(words).is_ok())
 }
 
-/// The program's base name, and a hash of the command. Running fleets depend on this function, so it must never change.
-pub(super) fn default_name(command: &str) -> String {
+/// The program's base name, and a hash of the command's bytes. Running fleets depend on this function, so it must never
+/// change.
+pub(super) fn default_name(command: &str, bytes: &[u8]) -> String {
     // FNV-1a
-    let hash = command.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
+    let hash = bytes.iter().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193));
     format!("{}-{hash:08x}", program(command).unwrap_or("job"))
 }
 

@@ -3,6 +3,7 @@
 //! The fuzzer compiles this module alone, so it uses no other part of the command.
 
 mod command;
+mod encoding;
 mod options;
 mod pitfalls;
 mod reader;

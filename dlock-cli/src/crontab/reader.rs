@@ -1,6 +1,7 @@
 //! Reads a crontab line by line.
 
 use super::command::{self, Machine};
+use super::encoding::{self, Encoding};
 use super::options::{self, Heading};
 use super::times::{self, Times};
 use super::variables::{self, Variables};
@@ -18,10 +19,10 @@ pub(super) struct Lines {
 }
 
 pub(super) fn read(bytes: &[u8], machine: &Machine) -> Lines {
-    let (text, _, has_invalid_bytes) = encoding_rs::UTF_8.decode(bytes);
+    let (bytes, is_damaged) = encoding::without_utf_16(bytes);
     let mut reader = Reader {
         machine,
-        has_invalid_bytes,
+        is_damaged,
         lines: Lines::default(),
         variables: Variables::default(),
         above: None,
@@ -29,9 +30,9 @@ pub(super) fn read(bytes: &[u8], machine: &Machine) -> Lines {
         jobs: 0,
         assignments: 0,
     };
-    for (text, line) in text.split('\n').zip(1..) {
+    for (bytes, line) in bytes.split(|byte| *byte == b'\n').zip(1..) {
         let mut warnings = Vec::new();
-        let refusal = reader.read(text, line, &mut warnings).err();
+        let refusal = reader.read(bytes, line, &mut warnings).err();
         reader.lines.warnings.extend(warnings.into_iter().map(|text| Remark { line, text }));
         reader.lines.refusals.extend(refusal.map(|text| Remark { line, text }));
         if reader.jobs > MOST_JOBS || reader.assignments > MOST_VARIABLES {
@@ -47,8 +48,8 @@ pub(super) fn read(bytes: &[u8], machine: &Machine) -> Lines {
 
 struct Reader<'a> {
     machine: &'a Machine,
-    /// Whether U+FFFD may stand for other bytes.
-    has_invalid_bytes: bool,
+    /// Whether U+FFFD may stand for invalid UTF-16.
+    is_damaged: bool,
     lines: Lines,
     variables: Variables,
     above: Option<Above>,
@@ -70,17 +71,14 @@ struct Above {
 }
 
 impl Reader<'_> {
-    fn read(&mut self, text: &str, line: usize, warnings: &mut Vec<String>) -> Result<(), String> {
-        // Files that `cat` has joined may each have a byte order mark.
-        let text = text.trim_start_matches('\u{feff}').trim_ascii();
+    fn read(&mut self, bytes: &[u8], line: usize, warnings: &mut Vec<String>) -> Result<(), String> {
+        let (text, encoding) = Encoding::decode(bytes);
+        let text = text.trim_ascii();
         let is_plain_comment = text.starts_with('#') && options::in_comment(text).is_none();
         // Such a line would run another command than the one in the file, under another key.
-        let is_lossy = self.has_invalid_bytes && text.contains(char::REPLACEMENT_CHARACTER);
+        let is_lossy = self.is_damaged && text.contains(char::REPLACEMENT_CHARACTER);
         if text.contains('\0') || is_lossy && !is_plain_comment {
-            return Err(
-                "the line is not valid text; save the file as UTF-8, which gives a converted command a new key"
-                    .to_owned(),
-            );
+            return Err("the line is not valid text; save the file as UTF-8".to_owned());
         }
         if text.contains('\r') {
             return Err("the line contains a carriage return; end each line with LF or CRLF".to_owned());
@@ -99,13 +97,13 @@ impl Reader<'_> {
                 ));
             }
             variables::check(name, value, self.jobs > 0, warnings)?;
-            self.variables.set(name, value.into());
+            self.variables.set(name, encoding.encode(value));
             if name == "SHELL" {
                 self.unchecked_shell = Some(line);
             }
             Ok(())
         } else {
-            self.read_job(text, line, warnings)
+            self.read_job(text, encoding, line, warnings)
         }
     }
 
@@ -131,7 +129,13 @@ impl Reader<'_> {
         }
     }
 
-    fn read_job(&mut self, text: &str, line: usize, warnings: &mut Vec<String>) -> Result<(), String> {
+    fn read_job(
+        &mut self,
+        text: &str,
+        encoding: Encoding,
+        line: usize,
+        warnings: &mut Vec<String>,
+    ) -> Result<(), String> {
         let above = self.above.take().unwrap_or_default();
         self.jobs += 1;
         if self.jobs > MOST_JOBS {
@@ -150,7 +154,7 @@ impl Reader<'_> {
         if above.has_gap {
             warnings.push(format!("the options in line {} apply to this job; put them directly above it", above.line));
         }
-        let command = command::read(rest.trim_start_matches(BLANKS), warnings)?;
+        let command = command::read(rest.trim_start_matches(BLANKS), encoding, warnings)?;
         self.machine.check_user_column(&command, &self.variables, warnings)?;
         self.check_shell(line);
         let Heading { name, options } = above.heading;
@@ -163,7 +167,8 @@ impl Reader<'_> {
             pitfalls::warn_of_file_lock(&command, warnings);
         }
         pitfalls::warn_of_background_in_session(&command, warnings);
-        let name = name.unwrap_or_else(|| command::default_name(&command));
+        let bytes = encoding.encode(&command);
+        let name = name.unwrap_or_else(|| command::default_name(&command, bytes.as_encoded_bytes()));
         let (key, schedules) = match times {
             Times::Start if options.may_overlap || options.late.is_some() => {
                 return Err("@reboot has no scheduled times; remove overlap and late from its options".to_owned());
@@ -180,7 +185,7 @@ impl Reader<'_> {
             key,
             line,
             schedules,
-            command: command.into(),
+            command: bytes,
             variables: self.variables.clone(),
             options,
         });

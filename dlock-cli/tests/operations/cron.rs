@@ -52,6 +52,21 @@ fn command_gets_its_text_and_variables_as_in_cron() {
 }
 
 #[test]
+fn command_and_variables_keep_bytes_that_are_not_utf_8() {
+    let store = TestStore::local();
+    let replica = Replica::start(&store, "r", "@reboot true\n");
+    // A nested `dlock` inherits such a variable, and has such an argument.
+    let line =
+        b"* * * * * * * $DLOCK run --history inner -- echo \"$A $B\" 'f\xfcr \x85\xa0' \xa8\xb9 5\\% >new; mv new out";
+    let variables = format!("DLOCK={}\nB=ü\n", env!("CARGO_BIN_EXE_dlock"));
+    fs::write(&replica.crontab, [variables.as_bytes(), b"A = \"B\xfcro\xa0\"\n# dlock: name=\xfc\n", line].concat())
+        .unwrap();
+    replica.wait_for("cron/ü: succeeded");
+    replica.stop();
+    assert_eq!(fs::read(store.path("out")).unwrap(), b"B\xfcro\xa0 \xc3\xbc f\xfcr \x85\xa0 \xa8\xb9 5%\n");
+}
+
+#[test]
 fn failure_is_final_for_its_time_unless_the_line_has_attempts() {
     let store = TestStore::local();
     let fails = |word| format!("*/2 * * * * * * echo {word} $DLOCK_SCHEDULED_AT >>$J; exit 3\n");

@@ -87,15 +87,38 @@ fn zone_applies_to_the_later_lines_and_tz_to_none() {
 }
 
 #[test]
-fn line_with_invalid_bytes_is_refused_unless_it_is_a_plain_comment() {
-    for line in [&b"@daily echo gr\xf6\xdfe"[..], b"A=gr\xf6\xdfe", b"# dlock: name=gr\xf6\xdfe"] {
-        let output = check([b"# gr\xf6\xdfe\n", line, b"\n@daily true"].concat());
-        let message = stderr(&output);
-        assert!(output.status.code() == Some(64) && output.stdout.is_empty(), "{output:?}");
-        assert!(message.contains("line 2: the line is not valid text; save the file as UTF-8"), "{message}");
-        assert!(!message.contains("line 1:"), "{message}");
+fn key_of_a_command_is_a_hash_of_its_bytes_in_any_encoding() {
+    let utf_8 = "0 4 * * * ./backup # für das Büro\n";
+    let marked = || "\u{feff}".encode_utf16().chain(utf_8.encode_utf16());
+    // Stored histories have these keys.
+    for (crontab, key) in [
+        (&b"0 4 * * * ./backup # f\xfcr das B\xfcro\n"[..], "cron/backup-e63eb9ee"),
+        (b"0 4 * * * ./backup # f\xa8\xb9r das B\xa8\xb9ro\r\n", "cron/backup-5856cfec"),
+        (b"# dlock: name=gr\xf6\xdfe\n@daily true", "cron/größe"),
+        (utf_8.as_bytes(), "cron/backup-cc0694fc"),
+        (&[b"# gr\xf6\xdfe\nA=\xfc\n", utf_8.as_bytes()].concat(), "cron/backup-cc0694fc"),
+        (&marked().flat_map(u16::to_le_bytes).collect::<Vec<_>>(), "cron/backup-cc0694fc"),
+        (&marked().flat_map(u16::to_be_bytes).collect::<Vec<_>>(), "cron/backup-cc0694fc"),
+    ] {
+        assert_eq!(only_job(crontab)[0], key, "{}", crontab.escape_ascii());
     }
     assert!(only_job("@daily sed s/\u{fffd}//")[0].starts_with("cron/sed-"));
+    // In Shift JIS, the second byte of this character is that of a backslash.
+    only_job(b"@daily true # \x95\x5c");
+}
+
+#[test]
+fn damaged_text_or_a_continued_line_is_refused_in_any_encoding() {
+    let marked: Vec<_> = "\u{feff}@daily rm -r /tmp/a".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for (crontab, advice) in [
+        (&marked[..marked.len() - 1], "save the file as UTF-8"),
+        (&marked[2..], "save the file as UTF-8"),
+        (b"@daily echo \xfc \\", "continued lines"),
+        ("@daily echo ü\\".as_bytes(), "continued lines"),
+    ] {
+        let output = check(crontab);
+        assert!(output.status.code() == Some(64) && stderr(&output).contains(advice), "{output:?}");
+    }
 }
 
 #[test]

@@ -17,6 +17,12 @@ fuzz_target!(|bytes: &[u8]| {
             let keys: HashSet<_> = crontab.jobs.iter().map(|job| dlocks::LockKey::new(&job.key).unwrap()).collect();
             assert_eq!(keys.len(), crontab.jobs.len());
             assert!(crontab.jobs.iter().all(|job| !job.command.is_empty()));
+            // Unless the file is UTF-16 or escapes a percent sign, each command is a part of its bytes.
+            if encoding_rs::Encoding::for_bom(bytes).is_none() && !bytes.contains(&b'%') {
+                for command in crontab.jobs.iter().map(|job| job.command.as_encoded_bytes()) {
+                    assert!(bytes.windows(command.len()).any(|part| part == command));
+                }
+            }
             crontab.warnings
         }
         Err(refusals) => {
