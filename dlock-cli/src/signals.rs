@@ -3,7 +3,7 @@
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -16,9 +16,9 @@ pub(crate) struct Signals {
     streams: Vec<(Signal, i32)>,
     /// Handles SIGCHLD. If SIGCHLD is ignored, the kernel discards the exit statuses of child processes.
     _children: Signal,
-    /// Whether a termination signal has arrived. The signal handler itself sets the flags, because a signal to the
-    /// whole process group may end the command before the streams report it.
-    was_told_to_end: Arc<AtomicBool>,
+    /// The number of the last termination signal, or zero. The signal handler itself sets the flags, because a signal
+    /// to the whole process group may end the command before the streams report it.
+    termination: Arc<AtomicUsize>,
     /// Whether a SIGINT has arrived that the command has not handled.
     is_interrupted: Arc<AtomicBool>,
     /// Whether a SIGINT is known to have reached the caller too.
@@ -39,10 +39,10 @@ impl Signals {
         let handled = kinds.into_iter().filter(|kind| ignored & (1 << (kind.as_raw_value() - 1)) == 0);
         let streams: Vec<_> =
             handled.map(|kind| Ok((signal(kind)?, kind.as_raw_value()))).collect::<io::Result<_>>()?;
-        let was_told_to_end = Arc::default();
+        let termination = Arc::default();
         let is_interrupted = Arc::default();
         for (_, number) in streams.iter().filter(|(_, number)| Self::is_terminating(*number)) {
-            signal_hook::flag::register(*number, Arc::clone(&was_told_to_end))?;
+            signal_hook::flag::register_usize(*number, Arc::clone(&termination), number.unsigned_abs() as usize)?;
             if *number == SIGINT {
                 signal_hook::flag::register(SIGINT, Arc::clone(&is_interrupted))?;
             }
@@ -50,7 +50,7 @@ impl Signals {
         Ok(Self {
             streams,
             _children: signal(SignalKind::child())?,
-            was_told_to_end,
+            termination,
             is_interrupted,
             is_caller_interrupted: false,
         })
@@ -62,7 +62,12 @@ impl Signals {
     }
 
     pub(crate) fn was_told_to_end(&self) -> bool {
-        self.was_told_to_end.load(Ordering::SeqCst)
+        self.termination().is_some()
+    }
+
+    /// The number of the last termination signal.
+    pub(crate) fn termination(&self) -> Option<i32> {
+        i32::try_from(self.termination.load(Ordering::SeqCst)).ok().filter(|number| *number != 0)
     }
 
     /// Records that the signal `number` was sent to the whole process group.

@@ -3,6 +3,7 @@
 //! `dlock` can't know whether such a process is a daemon or unfinished work, so it never signals one. The guesses here
 //! decide only whether it keeps the lock for some time, and whether it warns.
 
+use super::helpers;
 use super::job::listed;
 use super::open_files::{FileId, is_filter, outputs, was_started_by_nohup};
 use super::process::{Process, children};
@@ -57,6 +58,7 @@ impl Escaped {
     /// The processes that look like unfinished work. `dlock` adopted them when their supervisor exited.
     fn workers(&self) -> Vec<Process> {
         let mut workers = Vec::new();
+        let mut daemons = Vec::new();
         let mut unvisited = if self.leaders.is_empty() { Vec::new() } else { living_children(getpid()) };
         while let Some(process) = unvisited.pop() {
             let children = living_children(process.pid);
@@ -66,17 +68,25 @@ impl Escaped {
             let is_server = || process.handles(Signal::HUP) && !is_filter(process.pid);
             if !self.is_detached(&process) && !has_only_daemons() && !process.is_idle_orphan() && !is_server() {
                 workers.push(process);
+            } else if !self.has_session_of(&process) {
+                daemons.push(process);
             }
             unvisited.extend(children);
         }
+        let helpers = helpers::find(&Vec::from_iter(&workers), &Vec::from_iter(&daemons), None);
+        workers.retain(|worker| !helpers.contains(&worker.pid));
         workers
     }
 
     /// Whether the process is in none of the sessions, as after `setsid`, or runs under `nohup`.
     fn is_detached(&self, process: &Process) -> bool {
         process.ignores(Signal::HUP)
-            || self.leaders.iter().all(|leader| leader.as_raw_pid() != process.session)
+            || !self.has_session_of(process)
             || (was_started_by_nohup(process.pid) && !self.shares_output(process))
+    }
+
+    fn has_session_of(&self, process: &Process) -> bool {
+        self.leaders.iter().any(|leader| leader.as_raw_pid() == process.session)
     }
 }
 

@@ -1,5 +1,6 @@
 //! [`Job`]: the processes that run under the lock, and the signals that they have received.
 
+use super::helpers;
 use super::process::{Process, children};
 use super::sessions::{Role, Sessions};
 use super::witness::SeenWitness;
@@ -11,13 +12,15 @@ use std::fmt;
 
 /// The command and its descendants, in whichever process group they are. A process leaves the job by starting a
 /// session, as daemons do, unless a [`Wrapper`] opens that session for its command. [`Sessions`] says how long such a
-/// session stays.
+/// session stays. [`helpers`] are no members either, so they get no signal.
 ///
 /// On Linux, the root adopts every orphan of the job, so all members are its descendants. Without `/proc`, the job is
 /// only the command's process group.
 #[derive(Debug)]
 pub(super) struct Job {
     root: Pid,
+    /// The command is never a helper. `None` until it has started.
+    command: Option<Pid>,
     /// The session of `dlock`. `None` if `/proc` is not available.
     session: Option<i32>,
     /// The job's further sessions.
@@ -28,6 +31,8 @@ pub(super) struct Job {
     own_group: Option<Pid>,
     /// Children of the root that the command did not start.
     outsiders: Vec<Pid>,
+    /// The helpers that the last list of members has left out.
+    helpers: Vec<Process>,
     /// The last termination signal that each member has received, and whether the member ignored it.
     signalled: HashMap<(Pid, u64), (Signal, Reaction)>,
     /// The members that could not be signalled, because they run as another user.
@@ -75,15 +80,17 @@ enum Target {
 }
 
 impl Job {
-    pub(super) fn new(root: Pid, own_group: Option<Pid>, outsiders: Vec<Pid>) -> Self {
+    pub(super) fn new(root: Pid, command: Option<Pid>, own_group: Option<Pid>, outsiders: Vec<Pid>) -> Self {
         let session = Process::own().map(|own| own.session);
         Self {
             root,
+            command,
             session,
             sessions: Sessions::default(),
             witness: None,
             own_group,
             outsiders,
+            helpers: Vec::new(),
             signalled: HashMap::new(),
             refused: HashSet::new(),
             unreported: Vec::new(),
@@ -96,9 +103,31 @@ impl Job {
     /// processes fork and exit during the call: the oldest member stays a child of the root until the root reaps
     /// it.
     pub(super) fn members(&mut self) -> Vec<Member> {
+        let (members, daemons) = self.look();
+        let processes: Vec<_> = members.iter().filter_map(Member::process).collect();
+        let found = helpers::find(&processes, &Vec::from_iter(&daemons), self.command);
+        let (helpers, members): (Vec<_>, Vec<_>) = members
+            .into_iter()
+            .partition(|member| member.process().is_some_and(|process| found.contains(&process.pid)));
+        self.helpers = helpers.iter().filter_map(Member::process).cloned().collect();
+        members
+    }
+
+    /// Takes less time than [`Self::members`].
+    pub(super) fn members_and_helpers(&mut self) -> Vec<Member> {
+        self.look().0
+    }
+
+    /// Whether the last list of members has left out a helper.
+    pub(super) fn has_helpers(&self) -> bool {
+        !self.helpers.is_empty()
+    }
+
+    /// Returns the processes in the job's sessions, and the daemons.
+    fn look(&mut self) -> (Vec<Member>, Vec<Process>) {
         if self.session.is_none() {
             let group = self.own_group.filter(|group| test_kill_process_group(*group) != Err(Errno::SRCH));
-            return group.map(|group| self.member(Target::Group(group), None)).into_iter().collect();
+            return (group.map(|group| self.member(Target::Group(group), None)).into_iter().collect(), Vec::new());
         }
         self.sessions.begin_look(|| self.witness.is_some_and(SeenWitness::has_termination_signal));
         let mut found: Vec<Descendant> = Vec::new();
@@ -130,14 +159,17 @@ impl Job {
         let mut is_daemon =
             |member: &Member| member.process().is_some_and(|process| !self.has_session(process.session));
         let mut members = Vec::new();
+        let mut daemons = Vec::new();
         for Descendant { member, parent, .. } in &found {
             // A daemon may have forked before it left the session, and may never reap that child.
             let is_abandoned = member.is_zombie() && parent.is_some_and(|parent| is_daemon(&found[parent].member));
-            if !is_daemon(member) && !is_abandoned {
+            if is_daemon(member) {
+                daemons.extend(member.process().cloned());
+            } else if !is_abandoned {
                 members.push(member.clone());
             }
         }
-        members
+        (members, daemons)
     }
 
     /// Remembers a wrapper's session, and the command in it.
@@ -234,9 +266,13 @@ impl Job {
 
     /// Skips a group that has no member left, because its id may belong to another program by now.
     fn signal_own_group(&mut self, members: &[Member], signal: Signal) {
-        if let Some(group) = self.own_group
-            && members.iter().any(|member| member.process().is_none_or(|process| process.group == group.as_raw_pid()))
-        {
+        let Some(group) = self.own_group else { return };
+        let is_in_group = |process: &Process| process.group == group.as_raw_pid();
+        let mut in_group = members.iter().filter(|member| member.process().is_none_or(is_in_group));
+        if self.helpers.iter().any(is_in_group) {
+            // A signal to the group would reach the helper too.
+            in_group.for_each(|member| self.send(&member.target, signal));
+        } else if in_group.next().is_some() {
             self.send(&Target::Group(group), signal);
         }
     }
@@ -311,6 +347,11 @@ impl Member {
             Target::Process(process) => Some(process),
             Target::Hidden(_) | Target::Group(_) => None,
         }
+    }
+
+    /// Whether this member may do work. A zombie counts until it is reaped, because a look may miss its children.
+    pub(super) fn is_work(&self) -> bool {
+        !self.process().is_some_and(Process::is_idle_orphan)
     }
 
     pub(super) fn is_zombie(&self) -> bool {

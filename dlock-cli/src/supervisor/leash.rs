@@ -40,9 +40,11 @@ pub(crate) enum Step<T> {
     Caller(T),
     /// The command has exited with this status. The rest of the job may still run.
     Exited(u8),
+    /// Whether work is left after the command. Until the first such step, there is. A signal may have ended it.
+    WorkLeft(bool),
     /// The processes with these names still run some time after the command has exited. A job has this step only once.
     Lingering(String),
-    /// No process of the job is left.
+    /// No process of the job is left. Helpers and daemons may still run.
     Ended(Termination),
 }
 
@@ -105,6 +107,7 @@ impl Leash {
                         self.exited_at = clock.now();
                         return Ok(Step::Exited(status));
                     }
+                    Event::WorkLeft(is_left) => return Ok(Step::WorkLeft(is_left)),
                     Event::Lingering(names) => return Ok(Step::Lingering(names)),
                     last => return Ok(Step::Ended(self.termination(&last))),
                 },

@@ -42,6 +42,8 @@ pub(super) enum Report {
     Signalled,
     /// The command has exited with this status. The rest of the job may still run.
     Exited(u8),
+    /// Whether work is left after the command. Until the first such report, there is.
+    WorkLeft(bool),
     /// The names of the processes that still run some time after the command has exited.
     Lingering(String),
     /// The supervisor has sent SIGTERM to processes that the command left running.
@@ -103,6 +105,7 @@ impl Report {
             Report::Notice(text) => format!("notice {}\n", crate::text::printable(text)),
             Report::Signalled => "signalled \n".to_owned(),
             Report::Exited(status) => format!("exited {status}\n"),
+            Report::WorkLeft(is_left) => format!("work {is_left}\n"),
             Report::Lingering(names) => format!("lingering {}\n", crate::text::printable(names)),
             Report::EndingLeftovers => "leftovers \n".to_owned(),
             Report::WorkUnfinished => "unfinished \n".to_owned(),
@@ -133,6 +136,7 @@ impl Report {
             ("notice", text) => Some(Report::Notice(text.to_owned())),
             ("signalled", _) => Some(Report::Signalled),
             ("exited", status) => status.parse().ok().map(Report::Exited),
+            ("work", is_left) => is_left.parse().ok().map(Report::WorkLeft),
             ("lingering", names) => Some(Report::Lingering(names.to_owned())),
             ("leftovers", _) => Some(Report::EndingLeftovers),
             ("unfinished", _) => Some(Report::WorkUnfinished),
@@ -174,6 +178,7 @@ mod tests {
             Report::Notice("two words".to_owned()),
             Report::Signalled,
             Report::Exited(1),
+            Report::WorkLeft(false),
             Report::Lingering("\"sleep\" (pid 7), pid 8".to_owned()),
             Report::EndingLeftovers,
             Report::WorkUnfinished,

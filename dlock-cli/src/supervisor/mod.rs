@@ -6,8 +6,8 @@
 //!            └─ witness
 //! ```
 //!
-//! The *job* is the command and all its descendants, except daemons ([`job`]). The supervisor exits when the job has
-//! ended.
+//! The *job* is the command and all its descendants, except daemons ([`job`]) and their [`helpers`]. The supervisor
+//! exits when the job has ended.
 //!
 //! The supervisor's standard input is a socket. `dlock` uses this socket to send instructions and to pass on the
 //! command's standard input. With a local store, `dlock` also passes a file descriptor. The lock stays held as long as
@@ -20,6 +20,7 @@
 mod child;
 mod escaped;
 mod handoff;
+mod helpers;
 mod job;
 mod launcher;
 mod leases;

@@ -1,7 +1,8 @@
 //! What Linux reports about the open files and the environment of a process, also if it runs as another user.
 
 use rustix::process::Pid;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
 /// Identifies a file, a terminal, a pipe or a socket.
@@ -26,6 +27,71 @@ impl fmt::Display for FileId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.device, self.inode)
     }
+}
+
+/// An open file that may be one end of a pipe.
+#[derive(Clone, Debug)]
+pub(super) struct Descriptor {
+    process: Pid,
+    number: u32,
+    /// A path, or a text such as `pipe:[42]`.
+    file: PathBuf,
+    pub(super) access: Access,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Access {
+    Read,
+    Write,
+}
+
+impl Descriptor {
+    /// Returns `None` for `/dev/null`, and for what is open in both directions: a socket, a terminal, or a named pipe
+    /// that a script uses as a semaphore.
+    pub(super) fn of(process: Pid, number: u32) -> Option<Self> {
+        read(process, &format!("fd/{number}"), |link| Self::at(Path::new(link), process, number))?
+    }
+
+    fn at(link: &Path, process: Pid, number: u32) -> io::Result<Option<Self>> {
+        let file = fs::read_link(link)?;
+        // The link's permissions show how the file was opened.
+        let access = match fs::symlink_metadata(link)?.mode() & 0o600 {
+            _ if file == Path::new("/dev/null") => return Ok(None),
+            0o400 => Access::Read,
+            0o200 => Access::Write,
+            _ => return Ok(None),
+        };
+        Ok(Some(Self { process, number, file, access }))
+    }
+
+    pub(super) fn is_same_end(&self, other: &Self) -> bool {
+        self.access == other.access && self.file.as_os_str() == other.file.as_os_str()
+    }
+
+    /// Whether these are the two ends of one pipe. The file's type comes last, because a network drive may block.
+    pub(super) fn is_piped_to(&self, other: &Self) -> bool {
+        let is_pipe = |link: &str| fs::metadata(link).map(|file| file.file_type().is_fifo());
+        self.access != other.access
+            && self.file.as_os_str() == other.file.as_os_str()
+            && read(self.process, &format!("fd/{}", self.number), is_pipe) == Some(true)
+    }
+}
+
+/// All open files of a process that may be the end of a pipe.
+pub(super) fn descriptors(process: Pid) -> Vec<Descriptor> {
+    let list = |folder: &str| {
+        let mut found = Vec::new();
+        for entry in fs::read_dir(folder)?.flatten() {
+            let Some(number) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
+            match Descriptor::at(&entry.path(), process, number) {
+                // The process has closed this file meanwhile.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                descriptor => found.extend(descriptor?),
+            }
+        }
+        Ok(found)
+    };
+    read(process, "fd", list).unwrap_or_default()
 }
 
 /// The standard output and the standard error of a process, except `/dev/null` and those that can't be seen.

@@ -81,6 +81,8 @@ pub(super) enum Event {
     Ready,
     /// The command has exited with this status. The rest of the job may still run.
     Exited(u8),
+    /// Whether work is left after the command. Until the first such event, there is.
+    WorkLeft(bool),
     /// The processes with these names still run some time after the command has exited.
     Lingering(String),
     /// The whole job has ended, and the command had this status.
@@ -249,7 +251,7 @@ impl SupervisedCommand {
     }
 
     fn kill_below(&mut self, root: Pid, outsiders: Vec<Pid>) -> Job {
-        let mut job = Job::new(root, self.own_group(), outsiders);
+        let mut job = Job::new(root, self.command, self.own_group(), outsiders);
         job.sessions = Sessions::kept(&self.sessions);
         job.kill();
         self.sessions = job.sessions.leaders();
@@ -289,6 +291,7 @@ impl SupervisedCommand {
                 }
                 Some(Report::Signalled) => {}
                 Some(Report::Exited(status)) => return Ok(Event::Exited(status)),
+                Some(Report::WorkLeft(is_left)) => return Ok(Event::WorkLeft(is_left)),
                 Some(Report::Lingering(names)) => return Ok(Event::Lingering(names)),
                 Some(report) => self.last_report = Some(report),
                 None => break,

@@ -55,7 +55,11 @@ impl Process {
     }
 
     pub(super) fn parent(&self) -> Option<Self> {
-        Self::read(Pid::from_raw(self.parent)?)
+        Self::read(self.parent_id()?)
+    }
+
+    pub(super) fn parent_id(&self) -> Option<Pid> {
+        Pid::from_raw(self.parent)
     }
 
     pub(super) fn is_child_of(&self, parent: Pid) -> bool {

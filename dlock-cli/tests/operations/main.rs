@@ -19,6 +19,7 @@ mod crontab;
 #[cfg(feature = "exporter")]
 mod exporter;
 mod guides;
+mod helpers;
 mod jobs;
 mod manners;
 mod many_ids;
@@ -33,6 +34,7 @@ mod own_connect;
 mod pipelines;
 #[cfg(feature = "exporter")]
 mod prometheus;
+mod real_helpers;
 mod recipes;
 mod rollout;
 mod schedules;

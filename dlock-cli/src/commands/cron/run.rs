@@ -127,7 +127,7 @@ impl Run {
         ended
     }
 
-    /// Returns when the command and all that it has started have ended.
+    /// Returns when the command and its background work have ended.
     async fn supervise(&mut self, output: Output) -> Result<Outcome, Failure> {
         let mut leash = self.start(output).await?;
         // Dropping the set ends its task.
@@ -138,20 +138,25 @@ impl Run {
             warnings.spawn(warn_of_blocked_times(self.job.clone(), time));
         }
         let mut was_signalled = false;
+        // Whether work was left before the first signal.
+        let mut has_work = true;
         let termination = loop {
             match leash.next(self.next_signal()).await? {
                 Step::Caller(number) => {
                     was_signalled = true;
                     leash.command.signal(number, 1).await;
                 }
-                Step::Exited(_) => {}
+                Step::WorkLeft(is_left) if !was_signalled && !leash.command.was_signalled_directly() => {
+                    has_work = is_left;
+                }
+                Step::WorkLeft(_) | Step::Exited(_) => {}
                 Step::Lingering(names) => self.report_lingering(&names),
                 Step::Ended(termination) => break termination,
             }
         };
-        let is_interrupted = was_signalled || leash.command.was_signalled_directly();
+        was_signalled |= leash.command.was_signalled_directly();
         let termination = match termination {
-            Termination::Finished(_) if !is_interrupted && !self.job.options.may_overlap => self
+            Termination::Finished(_) if !was_signalled && !self.job.options.may_overlap => self
                 .wait_for_escaped(&mut leash)
                 .await
                 .map_or_else(|cause| Termination::Lost(Some(cause)), |()| termination),
@@ -161,7 +166,7 @@ impl Run {
         match termination {
             Termination::Lost(cause) => Err(self.lost(cause.unwrap_or(LostCause::Expired))),
             Termination::TimedOut => Ok(Outcome::TimedOut),
-            _ if is_interrupted => Err(shut_down()),
+            _ if was_signalled && has_work => Err(shut_down()),
             Termination::NotExecuted(status) if status > SIGNAL => Err(shut_down()),
             Termination::Finished(status) | Termination::NotExecuted(status) => Ok(Outcome::Status(status)),
         }

@@ -25,14 +25,14 @@ impl Ending<'_> {
         let Some(at_least) = self.plan.at_least else { return self.release(None, signals).await.map(drop) };
         let until = self.taken.started + at_least.time;
         let is_early = self.taken.locks.clock().now() < until;
-        if is_early && outcome.was_told_to_end && outcome.status == 0 {
+        let was_told_to_end = outcome.interrupted.is_some();
+        if is_early && was_told_to_end && outcome.status == 0 {
             messages::queue(&format!(
                 "a signal has ended --at-least for {}, so the job may run again",
                 self.taken.name()
             ));
         }
-        let keeps =
-            outcome.has_started && !outcome.was_told_to_end && (outcome.status == 0 || !at_least.releases_on_failure);
+        let keeps = outcome.has_started && !was_told_to_end && (outcome.status == 0 || !at_least.releases_on_failure);
         if !is_early || !keeps {
             return self.release(None, signals).await.map(drop);
         }

@@ -1,6 +1,6 @@
 //! `--once-per`, `--once-for` and `--history`: reads and writes the record of a job's runs.
 
-use super::hold::{Leftovers, Outcome};
+use super::hold::{Interrupted, Leftovers, Outcome};
 use super::plan::{Plan, Recording, Repeat};
 use crate::exit::Failure;
 use crate::signals::{CLEAN_UP_TIMEOUT, Signals};
@@ -84,6 +84,7 @@ pub(super) async fn give_up(job: JobGuard) {
 /// no other error changes the exit status.
 pub(super) async fn record(
     mut job: JobGuard,
+    plan: &Plan,
     outcome: &Result<Outcome, Failure>,
     has_started: bool,
     signals: &mut Signals,
@@ -100,22 +101,30 @@ pub(super) async fn record(
             return Ok(false);
         }
     };
-    let is_unfinished = outcome.leftovers == Leftovers::UnfinishedWork;
+    // A job with a period goes on after a shutdown, but work such as a migration must not run twice.
+    let awaits_retry = outcome.interrupted == Some(Interrupted::Work) && plan.has_id();
+    let is_unfinished = outcome.leftovers == Leftovers::UnfinishedWork || awaits_retry;
+    let is_interrupted = matches!(outcome.interrupted, Some(Interrupted::Command | Interrupted::Work));
     let is_success = outcome.status == 0 && !is_unfinished;
-    if outcome.was_told_to_end && is_success {
+    if awaits_retry {
+        messages::queue(&format!(
+            "a signal has ended the background work of the job {key:?}; the main work may be done, so nobody repeats \
+             this run before `dlock retry KEY`"
+        ));
+    } else if is_interrupted && is_success {
         messages::queue(&format!("a signal has ended the job {key:?}, so it does not count as done"));
     }
     let record = async {
         match outcome.status {
             _ if is_unfinished => dlocks::__private::give_up(job, UNFINISHED).await,
-            _ if outcome.was_told_to_end => job.cancel().await,
+            _ if is_interrupted => job.cancel().await,
             0 if outcome.leftovers == Leftovers::Ended => dlocks::__private::succeed_with(job, LEFTOVERS).await,
             0 => job.succeed().await,
             status => job.fail(&format!("exit status {status}")).await,
         }
     };
     let why = match signals.finish(record).await {
-        Some(Ok(())) => return Ok(is_success && !outcome.was_told_to_end),
+        Some(Ok(())) => return Ok(is_success && !is_interrupted),
         Some(Err(error)) if error.kind() == ErrorKind::LeaseLost => return Err(error.into()),
         // The library has already warned about a success that it could not record.
         Some(Err(_)) if is_success => return Ok(false),

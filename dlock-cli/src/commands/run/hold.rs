@@ -67,15 +67,28 @@ pub(super) struct Hold<'a> {
     pub(super) may_have_started: bool,
     /// Whether the command itself has exited with 0, so that only its background work may be unfinished.
     pub(super) has_command_succeeded: bool,
+    /// Whether work was left before the first termination signal.
+    pub(super) has_work: bool,
     pub(super) escaped: &'a mut Escaped,
 }
 
 pub(super) struct Outcome {
     pub(super) status: u8,
     pub(super) has_started: bool,
-    /// Whether `dlock` has received a termination signal.
-    pub(super) was_told_to_end: bool,
+    /// `None` unless `dlock` has received a termination signal.
+    pub(super) interrupted: Option<Interrupted>,
     pub(super) leftovers: Leftovers,
+}
+
+/// What a termination signal has interrupted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Interrupted {
+    /// The command had not succeeded.
+    Command,
+    /// The background work of a command that had succeeded.
+    Work,
+    /// The command had succeeded, and no work was left.
+    Nothing,
 }
 
 /// What has become of the processes that the command left running.
@@ -105,8 +118,8 @@ impl Hold<'_> {
             deadline = leases.first_deadline(taken.settings) => deadline.map_err(|cause| taken.lost(cause))?,
             number = signals.terminated() => {
                 let status = exit::of_signal(number);
-                let leftovers = Leftovers::Finished;
-                return Ok(Outcome { status, has_started: false, was_told_to_end: true, leftovers });
+                let interrupted = Some(Interrupted::Command);
+                return Ok(Outcome { status, has_started: false, interrupted, leftovers: Leftovers::Finished });
             }
         };
         let mut variables = environment::for_command(self.store, &taken.named, &taken.outer).to_vec();
@@ -130,9 +143,14 @@ impl Hold<'_> {
         } else {
             Leftovers::Finished
         };
-        let was_told_to_end = signals.was_told_to_end();
+        let interrupted = match (signals.was_told_to_end(), self.has_command_succeeded, self.has_work) {
+            (false, ..) => None,
+            (true, false, _) => Some(Interrupted::Command),
+            (true, true, true) => Some(Interrupted::Work),
+            (true, true, false) => Some(Interrupted::Nothing),
+        };
         self.wait_for_escaped(&mut leash, status, signals).await?;
-        Ok(Outcome { status, has_started, was_told_to_end, leftovers })
+        Ok(Outcome { status, has_started, interrupted, leftovers })
     }
 
     /// A signal ends only this wait. It interrupts nothing, because these workers get no signal.
@@ -165,6 +183,9 @@ impl Hold<'_> {
                         messages::queue(&format!("the command exited with status {status} after {ran}"));
                     }
                 }
+                // A signal to the whole process group may itself have ended the work.
+                Step::WorkLeft(_) if signals.was_told_to_end() => {}
+                Step::WorkLeft(is_left) => self.has_work = is_left,
                 Step::Lingering(names) if self.plan.verbose => messages::queue(&format!(
                     "keeping the lock for what the command left running: {names}; --linger limits this time"
                 )),

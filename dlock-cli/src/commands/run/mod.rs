@@ -12,7 +12,7 @@ use crate::signals::{CLEAN_UP_TIMEOUT, Signals};
 use crate::supervisor::{self, Escaped};
 use crate::{messages, store};
 use ending::Ending;
-use hold::{Hold, Leftovers};
+use hold::{Hold, Interrupted, Leftovers};
 use plan::Plan;
 use std::ops::ControlFlow;
 use std::process::ExitCode;
@@ -54,17 +54,26 @@ async fn run_under_lock(
         },
         Err(number) => return Ok(exit::of_signal(number)),
     };
-    let mut hold = Hold { taken: &taken, store, plan, may_have_started: false, has_command_succeeded: false, escaped };
+    let mut hold = Hold {
+        taken: &taken,
+        store,
+        plan,
+        may_have_started: false,
+        has_command_succeeded: false,
+        has_work: true,
+        escaped,
+    };
     let outcome = hold.run_command(signals).await;
     let has_started = outcome.as_ref().map_or(hold.may_have_started, |outcome| outcome.has_started);
     // With --linger, the user has said that the rest is not work.
     let has_cut_off_work = hold.has_command_succeeded && plan.linger.expects_work();
+    let is_job = taken.job.is_some();
     let recorded = match taken.job.take() {
         Some(job) if has_cut_off_work && outcome.is_err() => {
             history::give_up(job).await;
             Ok(false)
         }
-        Some(job) => history::record(job, &outcome, has_started, signals).await,
+        Some(job) => history::record(job, plan, &outcome, has_started, signals).await,
         None => Ok(false),
     };
     if outcome.is_err() {
@@ -81,12 +90,16 @@ async fn run_under_lock(
     if outcome.leftovers == Leftovers::UnfinishedWork {
         return Err(unfinished_work(plan));
     }
-    Ok(outcome.status)
+    match (outcome.interrupted, signals.termination()) {
+        // The command's status 0 would say that the job is done, even if the signal has ended its work.
+        (Some(Interrupted::Work | Interrupted::Nothing), Some(number)) if is_job => Ok(exit::of_signal(number)),
+        _ => Ok(outcome.status),
+    }
 }
 
 fn unfinished_work(plan: &Plan) -> Failure {
     let mut message = "the run has failed, because dlock had to end the command's background work; let the command \
-                       `wait` for long work, start a daemon with `setsid -f`, or pass --linger 10s to end a helper"
+                       `wait` for long work, start a daemon with `setsid -f`, or pass --linger 10s to end what is no work"
         .to_owned();
     if plan.succeeds_once() {
         message += "; the main work may be done, so nobody repeats this run before `dlock retry KEY`";

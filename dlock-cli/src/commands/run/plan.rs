@@ -106,6 +106,12 @@ impl Plan {
         keys.recording.as_ref().is_some_and(|recording| !matches!(recording.repeat, Repeat::Always))
     }
 
+    /// Whether the command is a job with an id.
+    pub(super) fn has_id(&self) -> bool {
+        let Target::Keys(keys) = &self.target else { return false };
+        keys.recording.as_ref().is_some_and(|recording| matches!(recording.repeat, Repeat::OnceFor(_)))
+    }
+
     /// Whether a skipped run is worth no message.
     pub(super) fn is_quiet(&self) -> bool {
         self.skip_code == 0 && !self.verbose

@@ -3,7 +3,6 @@
 use super::{Supervisor, unsignalled};
 use crate::supervisor::job::{Member, names};
 use crate::supervisor::message::Report;
-use crate::supervisor::process::Process;
 use crate::supervisor::{QUIET_TIME, Settings};
 use crate::text;
 use dlocks::Moment;
@@ -17,6 +16,12 @@ pub(super) struct Exit {
     pub(super) linger_end: Moment,
     /// Whether the other members may be the work of a command that has succeeded, and get more time.
     pub(super) expects_work: bool,
+    /// Whether no member was left when the job had to be terminated.
+    pub(super) had_finished: bool,
+    /// What `dlock` was last told.
+    has_work: bool,
+    /// Since when the job has had no member.
+    empty_since: Option<Moment>,
     /// When the members that ignore SIGTERM get SIGKILL. `None` until they have got SIGTERM.
     kill_at: Option<Moment>,
     has_named_leftovers: bool,
@@ -31,6 +36,9 @@ impl Exit {
             at,
             linger_end: at + settings.linger.short,
             expects_work: status == 0 && !was_signalled && settings.linger.expects_work(),
+            had_finished: false,
+            has_work: true,
+            empty_since: None,
             kill_at: None,
             has_named_leftovers: false,
             has_named_work: false,
@@ -40,6 +48,31 @@ impl Exit {
 }
 
 impl Supervisor {
+    /// Reports whether the command has left work. Returns the last report if the job has ended.
+    pub(super) fn last_report(&mut self, now: Moment) -> Option<Report> {
+        let kill_at = self.kill_at();
+        let exit = self.exit.as_mut()?;
+        if exit.had_finished {
+            return Some(Report::Ended(exit.status));
+        }
+        let members = self.job.members();
+        let has_work = members.iter().any(Member::is_work);
+        if std::mem::replace(&mut exit.has_work, has_work) != has_work {
+            // This precedes the report of the exit, so that a signal between the two can't seem to interrupt work.
+            self.reports.insert(0, Report::WorkLeft(has_work));
+        }
+        if !members.is_empty() {
+            exit.empty_since = None;
+            return None;
+        }
+        // A filter looks like a helper until its daemon has closed the pipe, which the daemon may be about to do.
+        let settled_at = *exit.empty_since.get_or_insert(now) + QUIET_TIME.min(self.settings.linger.short);
+        if self.job.has_helpers() && now < settled_at.min(kill_at) {
+            return None;
+        }
+        Some(if self.terminated_at.is_some() { Report::Terminated } else { Report::Ended(exit.status) })
+    }
+
     /// Reports once which processes the job still waits for. After the linger time, other messages name them.
     pub(super) fn name_leftovers(&mut self, now: Moment) {
         let Some(exit) = &mut self.exit else { return };
@@ -59,8 +92,7 @@ impl Supervisor {
             return false;
         }
         let mut work = self.job.members();
-        // A zombie counts until it is reaped, because the look may have missed its children.
-        work.retain(|member| !member.process().is_some_and(Process::is_idle_orphan));
+        work.retain(Member::is_work);
         let limit = self.settings.linger.for_work;
         if !work.is_empty() && now < exit.at + limit {
             if !exit.has_named_work
@@ -70,7 +102,7 @@ impl Supervisor {
                 self.notice(format!(
                     "keeping the lock for up to {} while the command's background work runs: {names}; if that is \
                      part of the job, end the script with `wait $!`; start a daemon with `setsid -f`, and pass \
-                     --linger 10s to end a tunnel or another helper",
+                     --linger 10s to end what is no work, such as a tunnel",
                     text::duration(limit)
                 ));
             }
@@ -87,7 +119,8 @@ impl Supervisor {
     /// Ends what the command has left running, once the linger time is over. The lock is healthy, so a member that is
     /// stopping gracefully gets all the time that it needs.
     pub(super) fn end_leftovers(&mut self, now: Moment) {
-        if self.exit.as_ref().is_none_or(|exit| now < exit.linger_end) || self.waits_for_work(now) {
+        let is_early = |exit: &Exit| now < exit.linger_end || exit.empty_since.is_some();
+        if self.exit.as_ref().is_none_or(is_early) || self.waits_for_work(now) {
             return;
         }
         let Some(exit) = &mut self.exit else { return };

@@ -92,7 +92,7 @@ impl Supervisor {
         // namespace.
         let callers_group = Process::own().map_or(0, |own| own.group);
         let launcher = Launcher::start(command, own_group)?;
-        let job = Job::new(getpid(), own_group.then_some(launcher.pid), Vec::new());
+        let job = Job::new(getpid(), Some(launcher.pid), own_group.then_some(launcher.pid), Vec::new());
         if own_group {
             setpgid(None, None)?;
         } else {
@@ -227,7 +227,7 @@ impl Supervisor {
     /// Lets the job remember the sessions of its wrappers before these exit. Most wrappers start with the command, so
     /// the pauses grow with its age.
     fn look_for_sessions(&mut self, now: Moment) {
-        let is_forking = self.job.members().iter().any(|member| member.is_about_to_fork);
+        let is_forking = self.job.members_and_helpers().iter().any(|member| member.is_about_to_fork);
         self.forking_since = if is_forking { self.forking_since.or(Some(now)) } else { None };
         let (shortest, longest) = LOOK_INTERVALS;
         let looked = self.clock.now();
@@ -241,10 +241,8 @@ impl Supervisor {
     /// Sends the signals that are due. Returns the last report if the job has ended.
     fn check(&mut self) -> Option<Report> {
         let now = self.clock.now();
-        if let Some(exit) = &self.exit
-            && self.job.members().is_empty()
-        {
-            return Some(if self.terminated_at.is_some() { Report::Terminated } else { Report::Ended(exit.status) });
+        if let Some(report) = self.last_report(now) {
+            return Some(report);
         }
         if now >= self.kill_at() {
             self.terminated_at.get_or_insert(now);
@@ -288,7 +286,12 @@ impl Supervisor {
     fn terminate(&mut self) {
         if self.terminated_at.is_none() {
             self.terminated_at = Some(self.clock.now());
-            self.job.with_members(|job, members| job.terminate(&members));
+            self.job.with_members(|job, members| {
+                if let Some(exit) = &mut self.exit {
+                    exit.had_finished = members.is_empty();
+                }
+                job.terminate(&members);
+            });
         }
     }
 
@@ -363,7 +366,7 @@ impl Supervisor {
     fn reaped(&mut self, pid: Pid, status: WaitStatus) {
         if status.stopping_signal() == Some(Signal::TSTP.as_raw()) {
             // The user pressed Ctrl-Z. A suspended command would hold the lock without doing any work.
-            let members = self.job.members();
+            let members = self.job.members_and_helpers();
             self.job.signal(&members, Signal::CONT);
         }
         if !status.stopped() {

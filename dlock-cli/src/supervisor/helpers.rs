@@ -1,0 +1,136 @@
+//! Tells *helpers* from work (rule S4). A helper only serves a daemon or later callers, so `dlock` does not wait for
+//! it. Nor does `dlock` signal it, because its daemon would get SIGPIPE, or other people would lose their ssh sessions.
+//!
+//! In doubt, a process is work. Sockets and CPU time show nothing, because an import with a port for metrics looks like
+//! a server while its query runs.
+
+use super::open_files::{Access, Descriptor, descriptors};
+use super::process::Process;
+use rustix::process::Pid;
+use std::collections::HashSet;
+
+/// The subcommands of git that stay for later callers, without calling `setsid`.
+const OF_GIT: [&str; 2] = ["credential-cache--daemon", "fsmonitor--daemon"];
+
+/// These programs only feed the daemon that reads their output. For any other writer, the daemon may be a logger.
+const FEEDERS: [&str; 4] = ["cat", "sleep", "tail", "yes"];
+
+/// Returns the helpers among `members`. `daemons` are the job's other descendants. Both lists have parents first.
+/// The `command` is always work, and so is a nested `dlock`, which may rely on the job's lock.
+pub(super) fn find(members: &[&Process], daemons: &[&Process], command: Option<Pid>) -> HashSet<Pid> {
+    let may_help = |member: &Process| Some(member.pid) != command && member.name != "dlock";
+    let named = members.iter().filter(|member| may_help(member) && is_named(member));
+    let mut helpers: HashSet<_> = named.map(|member| member.pid).collect();
+    let daemons = independent(members, daemons);
+    if members.is_empty() || (helpers.is_empty() && daemons.is_empty()) {
+        return helpers;
+    }
+    let members: Vec<_> = members.iter().map(|member| Streams::of(member)).collect();
+    let mut pipes = Pipes::of(&members, &daemons);
+    // A helper passes its role on to its children, and to the next filter, as in `tee log | logger`.
+    let mut rest: Vec<_> = members.iter().filter(|member| may_help(member.process)).collect();
+    loop {
+        let before = rest.len();
+        rest.retain(|member| {
+            let is_helper = helpers.contains(&member.process.pid)
+                || member.process.parent_id().is_some_and(|parent| helpers.contains(&parent))
+                || pipes.connect_to_daemon(member);
+            if is_helper {
+                helpers.insert(member.process.pid);
+                pipes.logs.extend(member.outputs().cloned());
+            }
+            !is_helper
+        });
+        if rest.len() == before {
+            return helpers;
+        }
+    }
+}
+
+fn is_named(process: &Process) -> bool {
+    if !process.name.starts_with("git") {
+        return false;
+    }
+    let arguments = process.arguments();
+    let subcommand = match arguments.first().and_then(|path| path.rsplit('/').next()) {
+        Some("git") => arguments.get(1).map(String::as_str),
+        program => program.and_then(|program| program.strip_prefix("git-")),
+    };
+    subcommand.is_some_and(|subcommand| OF_GIT.contains(&subcommand))
+}
+
+/// Leaves out the daemons below a member, which may be waiting for them. `setsid -w`, `dumb-init` and a nested `dlock`
+/// do that.
+fn independent<'a>(members: &[&Process], daemons: &[&'a Process]) -> Vec<&'a Process> {
+    let mut attached: HashSet<_> = members.iter().map(|member| member.pid).collect();
+    let mut independent = Vec::new();
+    for daemon in daemons {
+        if daemon.parent_id().is_some_and(|parent| attached.contains(&parent)) {
+            attached.insert(daemon.pid);
+        } else {
+            independent.push(*daemon);
+        }
+    }
+    independent
+}
+
+/// The standard streams of a process. A member's further descriptors don't count, because work uses them to control a
+/// daemon, such as a browser.
+struct Streams<'a> {
+    process: &'a Process,
+    input: Option<Descriptor>,
+    output: Option<Descriptor>,
+    errors: Option<Descriptor>,
+}
+
+impl<'a> Streams<'a> {
+    fn of(process: &'a Process) -> Self {
+        let stream = |number| Descriptor::of(process.pid, number);
+        Self { process, input: stream(0), output: stream(1), errors: stream(2) }
+    }
+
+    fn outputs(&self) -> impl Iterator<Item = &Descriptor> {
+        self.output.iter().chain(&self.errors)
+    }
+
+    /// The output, if this process only feeds its reader.
+    fn feed(&self) -> Option<&Descriptor> {
+        if FEEDERS.contains(&self.process.name.as_str()) { self.output.as_ref() } else { None }
+    }
+}
+
+/// The daemons' ends of what may be pipes.
+struct Pipes {
+    /// The standard output and standard error of daemons and helpers. Work may write to the same pipes.
+    logs: Vec<Descriptor>,
+    /// The ends that no member has as a standard stream. In `ssh web dump | import`, the client only lends its output
+    /// to the master, so `import` is work.
+    private: Vec<Descriptor>,
+}
+
+impl Pipes {
+    fn of(members: &[Streams<'_>], daemons: &[&Process]) -> Self {
+        let mut logs = Vec::new();
+        for daemon in daemons {
+            logs.extend(Streams::of(daemon).outputs().cloned());
+        }
+        let is_shared = |end: &Descriptor| {
+            let mut streams = members.iter().flat_map(|member| member.input.iter().chain(member.outputs()));
+            streams.any(|stream| stream.is_same_end(end))
+        };
+        let mut private = Vec::new();
+        // A server may have thousands of descriptors, and most jobs have no pipe.
+        if members.iter().any(|member| member.input.is_some() || member.feed().is_some()) {
+            private.extend(daemons.iter().flat_map(|daemon| descriptors(daemon.pid)).filter(|end| !is_shared(end)));
+        }
+        Self { logs, private }
+    }
+
+    fn connect_to_daemon(&self, member: &Streams<'_>) -> bool {
+        let reads = |input: &Descriptor| {
+            input.access == Access::Read && self.logs.iter().chain(&self.private).any(|end| input.is_piped_to(end))
+        };
+        let feeds = |output: &Descriptor| self.private.iter().any(|end| output.is_piped_to(end));
+        member.input.as_ref().is_some_and(reads) || member.feed().is_some_and(feeds)
+    }
+}
