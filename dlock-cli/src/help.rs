@@ -87,14 +87,15 @@ Time limits:
 
 Processes:
   The lock covers CMD and every process that it starts, except daemons that
-  call setsid. If the lock is lost, they get SIGTERM, and SIGKILL after
+  call setsid, and helpers such as a daemon's tee, ssh's proxy or git's cache.
+  If the lock is lost, the covered processes get SIGTERM, and SIGKILL after
   --grace. A nested `dlock run` reuses the locks of the outer one.
 
 Background processes:
   After CMD has succeeded, dlock waits for them for up to an hour. If it must
   then end them, it exits with 76, and a job waits for `dlock retry`. After a
   failure or a terminating signal, they get 10s. Start a daemon with setsid -f,
-  and pass --linger 10s to end a tunnel or another helper after CMD.
+  and pass --linger 10s to end what is no work, such as a tunnel, after CMD.
 
 Other users:
   As root, use /usr/sbin/runuser -u USER -- sh -c 'COMMAND', and --url-file,
