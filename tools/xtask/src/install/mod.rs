@@ -37,6 +37,10 @@ const PACKAGED: &[Packaged] = &[
     packaged("runuser", &["util-linux"], None),
     packaged("sudo", &["sudo"], None),
     packaged("script", &["bsdutils"], None),
+    packaged("ssh", &["openssh-client"], None),
+    packaged("ssh-keygen", &["openssh-client"], None),
+    packaged("sshd", &["openssh-server"], None),
+    packaged("git", &["git"], None),
     packaged("etcd", &["etcd-server"], Some("etcd=3.4.16")),
     packaged("etcdctl", &["etcd-client"], Some("etcd=3.4.16")),
     packaged("strace", &["strace"], None),
@@ -64,6 +68,8 @@ const PACKAGED: &[Packaged] = &[
 
 /// The programs under which the tests of the command run their jobs.
 pub(crate) const WRAPPERS: &[&str] = &["su", "runuser", "sudo", "script"];
+/// The programs whose helpers the command must recognize. Only the full level needs them.
+pub(crate) const WITH_HELPERS: &[&str] = &["ssh", "ssh-keygen", "sshd", "git"];
 
 const GO: &str = "go-nocgo=1.26";
 const GET_MICROMAMBA: &str = "install micromamba (https://mamba.readthedocs.io), which needs no root";

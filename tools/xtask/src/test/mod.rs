@@ -9,7 +9,7 @@ mod versions;
 mod weight;
 mod workspace;
 
-use crate::install::{WRAPPERS, go, programs_of, provide};
+use crate::install::{WITH_HELPERS, WRAPPERS, go, programs_of, provide};
 use crate::package::target_folder;
 use crate::shell::{TaskResult, cargo, path_with, root, xtask};
 use depth::Depth;
@@ -120,6 +120,7 @@ pub(crate) fn test(mut options: Test) -> TaskResult {
     }
     if options.full && options.selects_package("dlock-cli") {
         programs.extend(["prometheus", "promtool"]);
+        programs.extend(WITH_HELPERS);
     }
     let missing = provide(&programs, options.yes)?;
     let selection = workspace.select(!missing.contains(&"protoc"), programs.contains(&"firestore-server"));
