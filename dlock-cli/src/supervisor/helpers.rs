@@ -21,12 +21,11 @@ pub(super) fn find(members: &[&Process], daemons: &[&Process], command: Option<P
     let may_help = |member: &Process| Some(member.pid) != command && member.name != "dlock";
     let named = members.iter().filter(|member| may_help(member) && is_named(member));
     let mut helpers: HashSet<_> = named.map(|member| member.pid).collect();
-    let daemons = independent(members, daemons);
     if members.is_empty() || (helpers.is_empty() && daemons.is_empty()) {
         return helpers;
     }
     let members: Vec<_> = members.iter().map(|member| Streams::of(member)).collect();
-    let mut pipes = Pipes::of(&members, &daemons);
+    let mut pipes = Pipes::of(&members, &independent(&members, daemons));
     // A helper passes its role on to its children, and to the next filter, as in `tee log | logger`.
     let mut rest: Vec<_> = members.iter().filter(|member| may_help(member.process)).collect();
     loop {
@@ -59,10 +58,17 @@ fn is_named(process: &Process) -> bool {
     subcommand.is_some_and(|subcommand| OF_GIT.contains(&subcommand))
 }
 
-/// Leaves out the daemons below a member, which may be waiting for them. `setsid -w`, `dumb-init` and a nested `dlock`
-/// do that.
-fn independent<'a>(members: &[&Process], daemons: &[&'a Process]) -> Vec<&'a Process> {
-    let mut attached: HashSet<_> = members.iter().map(|member| member.pid).collect();
+/// Leaves out the daemons below a member, which may be waiting for them. `setsid -fw`, `dumb-init` and a nested `dlock`
+/// do that, but not the script in `exec > >(tee log); setsid ./server &`.
+fn independent<'a>(members: &[Streams<'_>], daemons: &[&'a Process]) -> Vec<&'a Process> {
+    let has_own_filter = |script: &Streams<'_>| {
+        let children = members.iter().filter(|member| member.process.is_child_of(script.process.pid));
+        let mut inputs = children.filter_map(|child| child.input.as_ref());
+        inputs.any(|input| script.outputs().any(|output| input.is_piped_to(output)))
+    };
+    let is_parent = |member: &Streams<'_>| daemons.iter().any(|daemon| daemon.is_child_of(member.process.pid));
+    let waiting = members.iter().filter(|member| is_parent(member) && !has_own_filter(member));
+    let mut attached: HashSet<_> = waiting.map(|member| member.process.pid).collect();
     let mut independent = Vec::new();
     for daemon in daemons {
         if daemon.parent_id().is_some_and(|parent| attached.contains(&parent)) {

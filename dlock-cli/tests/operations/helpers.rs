@@ -91,6 +91,7 @@ fn work_beside_a_helper_keeps_the_lock_and_only_the_work_is_ended() {
         "(trap '' TERM; ./work)",
         // A daemon writes this work's log.
         "./work | setsid -f cat",
+        "setsid -fw ./work | { cat; ./work; }",
         // A client of ssh lends its output to the master in this way.
         "{ setsid -f ./work 5>&1 >/dev/null; ./work; } | { cat; ./work; }",
     ]
@@ -115,7 +116,10 @@ fn work_that_sleeps_for_a_minute_finishes_under_the_lock() {
 #[test]
 fn helper_survives_each_way_in_which_dlock_ends_a_command() {
     let ends = ["break", "signal", "signal to the group", "killed dlock", "killed supervisor"];
-    let stores = ends.map(|_| with_job(TEE, "echo $PPID >supervisor; echo $$ >worker; echo ready >>$J; exec ./work"));
+    let rest = "echo $PPID >supervisor; echo $$ >worker; echo ready >>$J; exec ./work";
+    // This daemon is still a child of the command.
+    let with_child = "exec > >(tee log); echo $! >helper; setsid ./daemon &";
+    let stores = ends.map(|end| with_job(if end.starts_with("signal") { with_child } else { TEE }, rest));
     let started = stores.each_ref().map(|store| run(store, 600, "--ttl 15s --signal-all"));
     for ((store, mut run), end) in stores.iter().zip(started).zip(ends) {
         store.wait_for("ready", SOON);

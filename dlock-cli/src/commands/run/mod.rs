@@ -99,7 +99,7 @@ async fn run_under_lock(
 
 fn unfinished_work(plan: &Plan) -> Failure {
     let mut message = "the run has failed, because dlock had to end the command's background work; let the command \
-                       `wait` for long work, start a daemon with `setsid -f`, or pass --linger 10s to end what is no work"
+                       `wait` for long work, start a daemon with `setsid -f`, or pass --linger 10s if it is no work"
         .to_owned();
     if plan.succeeds_once() {
         message += "; the main work may be done, so nobody repeats this run before `dlock retry KEY`";
