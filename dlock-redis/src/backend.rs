@@ -56,8 +56,8 @@ use tokio_util::task::AbortOnDropHandle;
 /// Stored metadata, such as the history of a job, is the string key `name⇥note` with the value `note|` and its text. It
 /// has no TTL.
 ///
-/// After a start or a promotion, the first client that has waited for two seconds loads a script that does nothing.
-/// Later clients find it with `SCRIPT EXISTS`, and don't wait. After `SCRIPT FLUSH`, one client may wait again.
+/// The first client after a start or a promotion loads three scripts that do nothing. With `SCRIPT EXISTS`, later
+/// clients learn from them when the [pause](crate#the-pause) ends. After `SCRIPT FLUSH`, the pause may begin again.
 ///
 /// A release grants the lock to the first waiter and notifies it, and the waiter confirms the grant. So the lock is
 /// idle for two round trips.
@@ -299,7 +299,6 @@ impl LockBackend for RedisBackend {
             sweeper.abort();
         }
         self.connection.finish_releases().await;
-        self.connection.finish_pauses().await;
         self.connection.close();
         Ok(())
     }

@@ -171,7 +171,7 @@ impl fmt::Debug for RedisBuilder {
 
 impl RedisBackend {
     /// Connects to a server, a cluster, or the primary that Sentinels name. The [crate documentation](crate#url) lists
-    /// the forms of the URL. On a server that has just started or taken over, this takes up to two seconds.
+    /// the forms of the URL. This waits for the [pause](crate#the-pause) of a new server.
     ///
     /// # Cancel safety
     /// Cancel-safe.

@@ -121,7 +121,7 @@ impl Link {
             outbox: Outbox::default(),
             opened_at,
             setup: opened_at.since(begun),
-            term: info.as_ref().map(Term::of).unwrap_or_default(),
+            term: info.as_ref().map(|info| Term::of(info, context.protections.accepts_failover)).unwrap_or_default(),
             pause: Pause::None,
             has_reported_pause: AtomicBool::new(false),
             replicas: Replicas::new(info.as_ref(), opened_at),

@@ -8,6 +8,7 @@ pub(crate) mod context;
 pub(crate) mod dialer;
 mod heartbeat;
 pub(crate) mod link;
+mod marks;
 mod monitor;
 pub(crate) mod node;
 mod outbox;
@@ -29,14 +30,14 @@ use crate::topology::sentinel::{Sentinels, Watch};
 use crate::topology::slot_map::SlotMap;
 use context::Context;
 use dlock_core::__private::Risk;
-use dlock_core::backend::{backoff, first_success, locked};
+use dlock_core::backend::{backoff, first_success};
 use dlock_core::{Clock, Effect, Error, LockKey, Moment, Result};
 use futures_util::future::{join_all, try_join_all};
 use link::Link;
 use node::{Node, Target};
 use redis::Value;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio_util::sync::DropGuard;
 use tokio_util::task::AbortOnDropHandle;
@@ -73,8 +74,6 @@ pub(crate) struct Connection {
     /// Repeats the recent releases after each failover.
     _repeater: AbortOnDropHandle<()>,
     _ends_detached_work: DropGuard,
-    /// The tasks that mark the end of the pauses for which `connect` has not waited.
-    marks: Mutex<Vec<AbortOnDropHandle<()>>>,
 }
 
 #[derive(Clone)]
@@ -166,18 +165,7 @@ impl Connection {
         context.has_connected.store(true, Ordering::Relaxed);
         servers.open_links().iter().for_each(|link| context.report_eviction(&link.eviction));
         let _repeater = AbortOnDropHandle::new(tokio::spawn(servers.clone().keep_repeating_releases(context.clone())));
-        let mut marks = Vec::new();
-        if context.protections.is_lazy && context.protections.applies_at_connect {
-            marks.extend(servers.open_links().iter().filter_map(|link| link.pause.mark_later(link)));
-        }
-        Ok(Self { context, servers, _repeater, _ends_detached_work, marks: Mutex::new(marks) })
-    }
-
-    /// Waits until the pauses that a lazy client has met at its start are marked as over. Otherwise, a pause would
-    /// begin again for each process that lives for less than two seconds (rule D12).
-    pub(crate) async fn finish_pauses(&self) {
-        let marks = std::mem::take(&mut *locked(&self.marks));
-        self.context.clock.timeout_at(self.context.answer_by() + pause::NOTICE, join_all(marks)).await;
+        Ok(Self { context, servers, _repeater, _ends_detached_work })
     }
 
     pub(crate) fn clock(&self) -> &Clock {

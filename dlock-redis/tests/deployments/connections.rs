@@ -141,13 +141,13 @@ async fn a_call_after_a_pause_does_not_wait_for_a_greeting() {
 }
 
 #[tokio::test]
-async fn connecting_takes_two_round_trips_and_one_for_the_check_of_a_move() {
+async fn connecting_takes_two_round_trips_one_for_the_pause_of_a_new_server_and_one_for_the_check_of_a_move() {
     let server = RedisServer::start();
     let gateway = Relay::slow(server.port(), Duration::from_millis(100));
     // A stall can split a round trip in two.
     eventually("the checks travel together", async || {
         connect(&gateway.url(&server.url())).await;
-        gateway.take_round_trips() == 3
+        gateway.take_round_trips() == 4
     })
     .await;
 }

@@ -2,6 +2,10 @@
 
 use crate::*;
 use dlock_core::Lock;
+use futures_util::future::join_all;
+
+/// No scheduled renewal happens during a test.
+pub(crate) const LONG: Duration = Duration::from_secs(3_600);
 
 /// A holder that checks its lock all the time.
 pub(crate) struct Holder {
@@ -38,4 +42,23 @@ impl Holder {
         drop(self.guard);
         was_valid_at.unwrap_or(self.last_valid.await.unwrap()).saturating_duration_since(next.granted)
     }
+}
+
+/// Returns the longest overlap of ten locks, each of which has a holder with its own client. `contenders` are the
+/// clients that take the locks after `lose_locks`.
+pub(crate) async fn longest_overlap(
+    url: &str,
+    lose_locks: impl FnOnce(),
+    contenders: impl Future<Output = Locks>,
+) -> Duration {
+    let keys: Vec<_> = (0..10).map(|number| format!("k{number}")).collect();
+    let mut first = Vec::new();
+    for key in &keys {
+        first.push(Holder::acquire(connect(url).await.lock(key).ttl(LONG)).await);
+    }
+    blocking(lose_locks);
+    let locks = contenders.await;
+    let second = join_all(keys.iter().map(|key| Holder::acquire(locks.lock(key)))).await;
+    let overlaps = join_all(first.into_iter().zip(&second).map(|(first, second)| first.overlap_with(second))).await;
+    overlaps.into_iter().max().unwrap()
 }

@@ -1,33 +1,16 @@
 //! A server that has just started or taken over grants no lock until the earlier holders know of their loss (rule D12).
 
-use crate::holders::Holder;
+use crate::holders::{Holder, LONG, longest_overlap};
 use crate::*;
 use dlock_core::Config;
-use dlock_fixtures::{RedisCluster, Relay, warnings};
+use dlock_fixtures::{RedisCluster, Relay, free_port, warnings};
 use futures_util::future::join_all;
 
-/// No scheduled renewal happens during a test.
-const LONG: Duration = Duration::from_secs(3_600);
 /// A call with this parameter fails if it meets a pause that has just begun.
 const HASTY: &str = "op_timeout=1s";
 
-fn fresh() -> RedisOptions {
+pub(crate) fn fresh() -> RedisOptions {
     RedisOptions { pauses_at_first: true, ..RedisOptions::default() }
-}
-
-/// Returns the longest overlap of ten locks, each of which has a holder with its own client. `contenders` are the
-/// clients that take the locks after `lose_locks`.
-async fn longest_overlap(url: &str, lose_locks: impl FnOnce(), contenders: impl Future<Output = Locks>) -> Duration {
-    let keys: Vec<_> = (0..10).map(|number| format!("k{number}")).collect();
-    let mut first = Vec::new();
-    for key in &keys {
-        first.push(Holder::acquire(connect(url).await.lock(key).ttl(LONG)).await);
-    }
-    blocking(lose_locks);
-    let locks = contenders.await;
-    let second = join_all(keys.iter().map(|key| Holder::acquire(locks.lock(key)))).await;
-    let overlaps = join_all(first.into_iter().zip(&second).map(|(first, second)| first.overlap_with(second))).await;
-    overlaps.into_iter().max().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -41,6 +24,27 @@ async fn restart_gives_no_second_holder_among_new_or_running_clients() {
     };
     let cases = [(true, "CONFIG"), (false, "CONFIG"), (true, "INFO"), (false, "INFO")];
     assert_eq!(join_all(cases.map(|(is_new, forbidden)| restart(is_new, forbidden))).await, [Duration::ZERO; 4]);
+}
+
+/// Until the probe has passed, the address refuses connections, or holds them up.
+#[tokio::test(flavor = "multi_thread")]
+async fn restart_behind_a_readiness_probe_gives_no_second_holder() {
+    let hanging = RedisServer::start();
+    hanging.pause();
+    let restart = async |meanwhile: u16| {
+        let mut server = RedisServer::start();
+        let address = Relay::to(server.port());
+        let url = address.url(&server.url());
+        let contenders = async {
+            address.lead_to(meanwhile);
+            blocking(|| server.restart());
+            eventually("the server seems old", async || uptime(&server) > 3).await;
+            address.lead_to(server.port());
+            connect(&url).await
+        };
+        longest_overlap(&url, || {}, contenders).await
+    };
+    assert_eq!(join_all([free_port(), hanging.port()].map(restart)).await, [Duration::ZERO; 2]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -90,17 +94,98 @@ async fn check_no_pause(server: &RedisServer) {
     locks.lock("other").try_acquire().await.unwrap().unwrap().release().await.unwrap();
 }
 
-/// Only the mark tells a client that a promotion is long over.
+fn promoted() -> RedisServer {
+    let server = RedisServer::start();
+    server.expect_ok(&["REPLICAOF", "127.0.0.1", &free_port().to_string()]);
+    server.expect_ok(&["REPLICAOF", "NO", "ONE"]);
+    server
+}
+
+/// No client lives for as long as the pause lasts, and none is closed.
 #[tokio::test(flavor = "multi_thread")]
-async fn lazy_client_that_gives_up_during_the_pause_still_ends_it() {
-    let primary = RedisServer::start();
-    let promoted = RedisServer::start();
-    promoted.expect_ok(&["REPLICAOF", "127.0.0.1", &primary.port().to_string()]);
-    promoted.expect_ok(&["REPLICAOF", "NO", "ONE"]);
-    let locks = connect(&format!("{}?lazy=true&{HASTY}", promoted.url())).await;
-    assert!(!locks.inspect("k").await.unwrap().is_held());
-    locks.close().await.unwrap();
-    check_no_pause(&promoted).await;
+async fn pause_lasts_two_seconds_from_its_first_client_and_ends_without_it() {
+    let check = async |server: RedisServer| {
+        let url = format!("{}?lazy=true", server.url());
+        let begun = Instant::now();
+        eventually("a client gets the lock", async || {
+            let locks = connect(&url).await;
+            let acquired = locks.lock("k").wait_at_most(Duration::from_millis(300)).acquire().await;
+            acquired.inspect_err(|error| assert_eq!(error.kind(), ErrorKind::Unavailable)).is_ok()
+        })
+        .await;
+        assert!(begun.elapsed() >= Duration::from_secs(2), "{:?}", begun.elapsed());
+        assert!(begun.elapsed() < Duration::from_secs(4), "[delay] the pause took {:?}", begun.elapsed());
+        check_no_pause(&server).await;
+    };
+    let without_info = fresh().with_settings(&["--rename-command", "INFO", ""]);
+    join_all([promoted(), RedisServer::start_with(&fresh()), RedisServer::start_with(&without_info)].map(check)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn client_that_comes_long_after_the_first_one_has_left_does_not_wait() {
+    let server = promoted();
+    drop(connect_at_once(&server.url()).await);
+    tokio::time::sleep(Duration::from_millis(2_500)).await;
+    check_no_pause(&server).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn next_promotion_has_a_pause_of_its_own() {
+    let server = promoted();
+    connect(&server.url()).await;
+    server.expect_ok(&["REPLICAOF", "127.0.0.1", &free_port().to_string()]);
+    server.expect_ok(&["REPLICAOF", "NO", "ONE"]);
+    let begun = Instant::now();
+    let locks = connect_at_once(&server.url()).await;
+    let _guard = locks.lock("k").acquire().await.unwrap();
+    assert!(begun.elapsed() >= Duration::from_secs(2), "{:?}", begun.elapsed());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn client_that_accepts_failovers_neither_waits_for_a_promotion_nor_ends_its_pause() {
+    let server = promoted();
+    let hasty = connect_at_once(&format!("{}?allow_two_holders=failover&{HASTY}", server.url())).await;
+    let _guard = hasty.lock("k").try_acquire().await.unwrap().unwrap();
+    let begun = Instant::now();
+    connect(&server.url()).await;
+    assert!(begun.elapsed() >= Duration::from_secs(2), "{:?}", begun.elapsed());
+}
+
+/// One waiter was in the queue of the former server, and the other one begins in the pause.
+#[tokio::test(flavor = "multi_thread")]
+async fn wait_that_ends_in_the_pause_names_it_instead_of_a_holder() {
+    let server = RedisServer::start();
+    let successor = promoted();
+    let address = Relay::to(server.port());
+    let holder = connect(&server.url()).await;
+    let _guard = holder.lock("k").acquire().await.unwrap();
+    let locks = connect(&address.url(&server.url())).await;
+    let begun = Instant::now();
+    let queued = tokio::spawn(locks.lock("k").wait_at_most(Duration::from_millis(1_900)).acquire());
+    eventually("the client waits", async || !holder.inspect("k").await.unwrap().waiters.unwrap().is_empty()).await;
+    address.lead_to(successor.port());
+    server.command(&["CLIENT", "KILL", "USER", "default"]);
+    let new = locks.lock("other").wait_at_most(Duration::from_millis(500)).acquire().await;
+    assert!(begun.elapsed() < Duration::from_millis(1_500), "[delay] the failover took {:?}", begun.elapsed());
+    for result in [queued.await.unwrap(), new] {
+        check_error(&result.unwrap_err(), ErrorKind::Unavailable, "may have just taken over");
+    }
+}
+
+/// The time for which a waiter outlasts an outage is its TTL by default.
+#[tokio::test(flavor = "multi_thread")]
+async fn waiter_with_a_short_ttl_outlasts_the_pause() {
+    let server = RedisServer::start();
+    let successor = promoted();
+    let address = Relay::to(server.port());
+    let holder = connect(&server.url()).await;
+    let _guard = holder.lock("k").acquire().await.unwrap();
+    let locks = connect(&address.url(&server.url())).await;
+    let waiter = tokio::spawn(locks.lock("k").ttl(Duration::from_millis(1_500)).acquire());
+    eventually("the client waits", async || !holder.inspect("k").await.unwrap().waiters.unwrap().is_empty()).await;
+    address.lead_to(successor.port());
+    server.command(&["CLIENT", "KILL", "USER", "default"]);
+    waiter.await.unwrap().unwrap().check().unwrap();
 }
 
 /// The uptime includes the time of loading.
@@ -176,9 +261,11 @@ async fn fresh_server_grants_its_first_lock_within_three_seconds() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn server_that_has_run_for_a_while_needs_no_first_client() {
+#[ignore = "full: the server runs for a minute"]
+async fn server_that_has_run_for_a_minute_needs_no_first_client() {
     let server = RedisServer::start_with(&fresh());
-    eventually("the server is old", async || uptime(&server) > 2).await;
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    eventually("the server is old", async || uptime(&server) > 65).await;
     check_no_pause(&server).await;
 }
 
