@@ -33,7 +33,7 @@ use tokio_util::task::AbortOnDropHandle;
 /// | A holder reaches a server that has restarted without its data. | The holder reports its lock as lost. It still sends a release when it gives up its guard, because a replica with the lock may take over. |
 /// | A cluster moves a lock's slot. | Holders keep renewing. Other calls for this lock wait until the slot has moved, for up to `op_timeout`. |
 /// | Valkey 9.1.0 runs `CLUSTER MIGRATESLOTS` while a second database has keys. | The server loses writes, also those of a plain `INCR`, so two clients may hold a lock. Move the slots with `CLUSTER SETSLOT` and `MIGRATE` instead. |
-/// | A gateway drops an idle connection. | The next call or renewal opens a new one. The client checks a connection that was silent for a second before it uses it. For a minute after each call, it checks in the background (`HELLO`, every 0.8 s), so that calls don't wait for this. |
+/// | A gateway drops an idle connection. | The next call or renewal opens a new one. The client checks a connection that was silent for a second before it uses it. For a minute after each call, it checks in the background (`HELLO`, every 0.8 s), so that calls don't wait for this. While it holds a lock, it checks once a second. |
 ///
 /// # Keys
 ///

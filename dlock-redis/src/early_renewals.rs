@@ -79,6 +79,18 @@ impl EarlyRenewals {
         self.start(server);
     }
 
+    /// Like [`doubt`](Self::doubt), for a server that has a working connection. The first renewals go out at once,
+    /// because the server's task may be waiting for a connection that hangs.
+    pub(crate) fn doubt_and_renew(self: &Arc<Self>, server: Server) {
+        self.runtime.spawn(renew(self.unconfirmed(&server, self.clock.now())));
+        self.doubt(server);
+    }
+
+    /// All leases that still exist.
+    pub(crate) fn leases(&self) -> Vec<Arc<RedisLease>> {
+        locked(&self.state).leases.iter().filter_map(Weak::upgrade).collect()
+    }
+
     /// Each server has its own task, so that a node that hangs does not delay the others.
     fn start(self: &Arc<Self>, server: Server) {
         let before = self.with_doubt(&server, |doubt| std::mem::replace(&mut doubt.task, Task::Due));
@@ -101,14 +113,17 @@ impl EarlyRenewals {
 
     /// Returns the leases that the server has not confirmed since the doubt.
     fn begin_round(&self, server: &Server) -> Vec<Arc<RedisLease>> {
-        let mut state = locked(&self.state);
-        let Some(doubt) = state.doubts.get_mut(server) else { return Vec::new() };
-        doubt.task = Task::Running;
-        let at = doubt.at;
-        let mut leases: Vec<_> = state.leases.iter().filter_map(Weak::upgrade).collect();
-        // A cluster locks its slot map before this mutex.
-        drop(state);
-        leases.retain(|lease| lease.needs_check(at) && lease.server() == *server);
+        let begin = |doubt: &mut Doubt| {
+            doubt.task = Task::Running;
+            doubt.at
+        };
+        self.with_doubt(server, begin).map(|at| self.unconfirmed(server, at)).unwrap_or_default()
+    }
+
+    fn unconfirmed(&self, server: &Server, since: Moment) -> Vec<Arc<RedisLease>> {
+        // A cluster locks its slot map before the mutex of the leases, so that mutex must be free again.
+        let mut leases = self.leases();
+        leases.retain(|lease| lease.needs_check(since) && lease.server() == *server);
         leases
     }
 

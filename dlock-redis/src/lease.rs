@@ -90,8 +90,12 @@ impl RedisLease {
         Ok(Some(Self::new(connection.clone(), request, sent, token, last_token)))
     }
 
+    pub(crate) fn slot(&self) -> u16 {
+        slot(self.key.as_str())
+    }
+
     pub(crate) fn server(&self) -> Server {
-        self.connection.server_of(slot(self.key.as_str()))
+        self.connection.server_of(self.slot())
     }
 
     /// Whether the holder still relies on the lease, although the server has not confirmed it after `doubted`.
@@ -121,7 +125,7 @@ impl RedisLease {
         Ok(())
     }
 
-    fn is_in_use(&self) -> bool {
+    pub(crate) fn is_in_use(&self) -> bool {
         let context = &self.connection.context;
         self.release.is_held()
             && !self.has_begun_parking.load(Ordering::Acquire)
@@ -180,7 +184,7 @@ impl Lease for RedisLease {
         // extend the lease.
         let Some(renewed) = clock.timeout_at(answer_by, self.connection.context.detached(renewal)).await else {
             self.connection.report_overdue(&self.key, begun);
-            return Err(self.connection.with_address(slot(self.key.as_str()), from_redis(no_answer())));
+            return Err(self.connection.with_address(self.slot(), from_redis(no_answer())));
         };
         let (is_held, is_extended) = renewed?;
         self.confirmed.fetch_max(begun.as_nanos(), Ordering::Relaxed);

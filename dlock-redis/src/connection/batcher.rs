@@ -35,6 +35,8 @@ const FEWEST_IN_A_HALF: usize = 8;
 const WAIT_SHARE: u32 = 5;
 /// Without `wait_replicas`, a longer `op_timeout` must not let a replica that hangs delay renewals for longer.
 const LONGEST_WAIT: Duration = Duration::from_secs(1);
+/// By default, the server looks for a `WAIT` that has timed out ten times per second.
+const WAIT_OVERRUN: Duration = Duration::from_millis(100);
 
 /// How long a renewal waits for others. The timer thread starts them one by one, so they are seldom ready to run at the
 /// same time.
@@ -228,11 +230,15 @@ async fn exchange(link: &Link, batches: &[Batch]) -> RedisResult<(Vec<Value>, Re
     let mut wait_sent = None;
     if waits {
         let longest = if context.protections.follows_replicas() { LONGEST_WAIT } else { Duration::MAX };
-        let limit = (context.op_timeout / WAIT_SHARE).min(longest).as_millis().max(1);
-        pipeline.cmd("WAIT").arg(wanted).arg(u64::try_from(limit).unwrap_or(u64::MAX));
+        let limit = (context.op_timeout / WAIT_SHARE).min(longest);
+        pipeline.cmd("WAIT").arg(wanted).arg(u64::try_from(limit.as_millis().max(1)).unwrap_or(u64::MAX));
         wait_sent = Some(context.clock.now());
+        link.heartbeat.expect_silence_until(context.clock.now() + limit + WAIT_OVERRUN);
     }
     let mut replies = link.connection().send_packed_commands(&pipeline, 0, pipeline.len()).await?.into_iter();
+    if waits {
+        link.heartbeat.expect_silence_until(Moment::MIN);
+    }
     let of_batches =
         batches.iter().filter_map(|batch| replies.nth(usize::from(batch[0].form == Form::Asking))).collect();
     let replication =

@@ -12,16 +12,18 @@ use std::time::Duration;
 /// arrive after the release (rule R3).
 pub(crate) const IDLE: Duration = Duration::from_secs(1);
 /// The silence after which the client checks in the background. The reply has the rest of [`IDLE`] to arrive.
-const PAUSE: Duration = Duration::from_millis(800);
+pub(super) const PAUSE: Duration = Duration::from_millis(800);
 /// The checks in the background end this long after the last call, so that an idle client sends nothing.
 const KEPT_WARM: Duration = Duration::from_secs(60);
 
-/// Both times are in nanoseconds.
+/// All times are in nanoseconds.
 #[derive(Default)]
 pub(crate) struct Heartbeat {
     /// When the server last replied or sent a message.
     heard_at: AtomicU64,
     warm_until: AtomicU64,
+    /// The end of the `WAIT` that holds up all replies, or zero.
+    blocked_until: AtomicU64,
 }
 
 impl Heartbeat {
@@ -37,14 +39,20 @@ impl Heartbeat {
         now.since(Moment::from_nanos(self.heard_at.load(Ordering::Relaxed)))
     }
 
-    /// Resolves when the server replies or the connection breaks. Returns whether the connection works and the server
-    /// has kept its role.
+    pub(super) fn expect_silence_until(&self, end: Moment) {
+        self.blocked_until.store(end.as_nanos(), Ordering::Relaxed);
+    }
+
+    /// When the silence becomes a reason to check the connection.
+    pub(super) fn overdue_at(&self) -> Moment {
+        let [heard_at, blocked_until] =
+            [&self.heard_at, &self.blocked_until].map(|at| Moment::from_nanos(at.load(Ordering::Relaxed)));
+        (heard_at + IDLE).max(blocked_until)
+    }
+
+    /// Like [`works`], but records the reply.
     pub(crate) async fn check(&self, clock: &Clock, connection: MultiplexedConnection, known: &Hello) -> bool {
-        let works = match Hello::ask(connection).await {
-            Ok(server) => server == *known,
-            // An error reply also shows that the connection works.
-            Err(error) => !error.is_unrecoverable_error(),
-        };
+        let works = works(connection, known).await;
         if works {
             self.record_reply(clock.now());
         }
@@ -63,5 +71,15 @@ impl Heartbeat {
                 return;
             }
         }
+    }
+}
+
+/// Resolves when the server replies or the connection breaks. Returns whether the connection works and the server has
+/// kept its role.
+pub(super) async fn works(connection: MultiplexedConnection, known: &Hello) -> bool {
+    match Hello::ask(connection).await {
+        Ok(server) => server == *known,
+        // An error reply also shows that the connection works.
+        Err(error) => !error.is_unrecoverable_error(),
     }
 }

@@ -19,6 +19,7 @@ pub(crate) mod socket;
 mod subscription;
 pub(crate) mod tls;
 mod unsent;
+mod watchdog;
 
 use crate::early_renewals::Server;
 use crate::error::{Failure, from_redis, is_unreplicated, lacks_command, most_telling};
@@ -73,6 +74,7 @@ pub(crate) struct Connection {
     servers: Servers,
     /// Repeats the recent releases after each failover.
     _repeater: AbortOnDropHandle<()>,
+    _watchdog: AbortOnDropHandle<()>,
     _ends_detached_work: DropGuard,
 }
 
@@ -165,7 +167,8 @@ impl Connection {
         context.has_connected.store(true, Ordering::Relaxed);
         servers.open_links().iter().for_each(|link| context.report_eviction(&link.eviction));
         let _repeater = AbortOnDropHandle::new(tokio::spawn(servers.clone().keep_repeating_releases(context.clone())));
-        Ok(Self { context, servers, _repeater, _ends_detached_work })
+        let _watchdog = AbortOnDropHandle::new(tokio::spawn(servers.clone().watch(context.clone())));
+        Ok(Self { context, servers, _repeater, _watchdog, _ends_detached_work })
     }
 
     pub(crate) fn clock(&self) -> &Clock {

@@ -2,7 +2,7 @@
 
 use super::batcher;
 use super::context::Context;
-use super::heartbeat::IDLE;
+use super::heartbeat::{IDLE, PAUSE};
 use super::link::Link;
 use super::pause::{Pause, Term};
 use crate::error::{Failure, from_redis, is_cluster_down, is_unreplicated, needs_reconnect, no_answer};
@@ -39,26 +39,49 @@ pub(crate) enum Target {
 /// A node replaces its connection if it breaks, or if the server stops replying or refuses writes. After a failover, a
 /// new connection may reach the new primary.
 pub(crate) struct Node {
-    context: Arc<Context>,
+    pub(super) context: Arc<Context>,
     target: Target,
-    state: Mutex<State>,
+    pub(super) state: Mutex<State>,
     attempt: SharedAttempt<Result<Arc<Link>>>,
 }
 
-#[derive(Default)]
-struct State {
-    link: Option<Arc<Link>>,
+pub(super) struct State {
+    pub(super) link: Option<Arc<Link>>,
     /// The former `link`, until an attempt has checked it.
-    doubtful: Option<Arc<Link>>,
+    pub(super) doubtful: Option<Arc<Link>>,
     attempts: u64,
     /// What the last connection has found.
     last_term: Option<(Term, Pause)>,
+    /// Until then, [`super::watchdog`] leaves the server alone, because a check or an attempt to connect is recent.
+    pub(super) unwatched_until: Moment,
+}
+
+impl State {
+    pub(super) fn newest(&self) -> Option<&Arc<Link>> {
+        self.link.as_ref().or(self.doubtful.as_ref())
+    }
+
+    pub(super) fn next_number(&mut self) -> u64 {
+        self.attempts += 1;
+        self.attempts
+    }
+
+    pub(super) fn expect_attempt(&mut self, now: Moment) {
+        self.unwatched_until = now + PAUSE;
+    }
 }
 
 impl Node {
     /// Creates a node that connects when it is first used.
     pub(crate) fn new(context: &Arc<Context>, target: Target) -> Arc<Self> {
-        Arc::new(Self { context: context.clone(), target, state: Mutex::default(), attempt: SharedAttempt::default() })
+        let state = Mutex::new(State {
+            link: None,
+            doubtful: None,
+            attempts: 0,
+            last_term: None,
+            unwatched_until: Moment::MIN,
+        });
+        Arc::new(Self { context: context.clone(), target, state, attempt: SharedAttempt::default() })
     }
 
     pub(crate) fn address(&self) -> Option<&Address> {
@@ -224,14 +247,17 @@ impl Node {
             if let Some(link) = &state.link {
                 return Ok(link.clone());
             }
-            state.attempts += 1;
-            (state.doubtful.clone(), state.attempts)
+            (state.doubtful.clone(), state.next_number())
         };
         let link = match doubtful {
             Some(old) => self.first_to_answer(old, number).await,
             None => self.connect(number).await,
         };
         let mut state = locked(&self.state);
+        // The watchdog has been faster.
+        if let Some(link) = &state.link {
+            return Ok(link.clone());
+        }
         if state.doubtful.take().is_some_and(|old| !link.as_ref().is_ok_and(|link| link.number == old.number)) {
             self.doubt_leases();
         }
@@ -242,8 +268,9 @@ impl Node {
         Ok(link)
     }
 
-    async fn connect(self: &Arc<Self>, number: u64) -> Result<Arc<Link>> {
+    pub(super) async fn connect(self: &Arc<Self>, number: u64) -> Result<Arc<Link>> {
         let context = &self.context;
+        locked(&self.state).expect_attempt(context.clock.now());
         // Use a weak reference, because the node owns the connection, which owns this closure.
         let this = Arc::downgrade(self);
         let drop_link = move || {
@@ -323,6 +350,7 @@ impl Node {
         let is_old = self.context.clock.now().since(refused.opened_at) >= REPLACE_REFUSED_AFTER;
         if is_old {
             state.link = None;
+            state.expect_attempt(self.context.clock.now());
             self.doubt_leases();
         }
         is_old
@@ -333,6 +361,7 @@ impl Node {
     pub(crate) fn drop_link(&self, number: u64) {
         let dropped = locked(&self.state).link.take_if(|current| current.number == number);
         if dropped.is_some() {
+            locked(&self.state).expect_attempt(self.context.clock.now());
             self.context.waiters.notify_all();
             self.doubt_leases();
         }

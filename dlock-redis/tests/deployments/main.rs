@@ -15,6 +15,7 @@ mod notes;
 #[cfg(target_os = "linux")]
 mod partitions;
 mod pauses;
+mod power_loss;
 mod replicas;
 mod restarts;
 mod revoked;
