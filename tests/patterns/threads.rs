@@ -1,7 +1,7 @@
 //! By default, a client has a thread of its own. It also outlasts a time in which no further thread can start.
 
 use dlock_fixtures::{PATIENT, Relay, Store, wait_until, with_parameters};
-use dlocks::{Held, LockKey, Locks, LostCause, blocking};
+use dlocks::{ErrorKind, Held, LockKey, Locks, LostCause, blocking};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
@@ -128,6 +128,27 @@ async fn close_waits_for_all_releases_that_a_distant_store_works_off() {
     drop(guards);
     locks.close().await.unwrap();
     assert_eq!(blocking::connect(&url).unwrap().list("").count(), 0);
+}
+
+/// The thread of a closed client ends, and the client's calls must not notice that.
+#[test]
+fn closed_client_still_answers() {
+    super::on_each_store(|url| {
+        let locks = blocking::connect(url).unwrap();
+        let capabilities = locks.capabilities();
+        let guard = locks.lock("a").acquire().unwrap();
+        locks.close().unwrap();
+        // The thread ends within the first calls.
+        for _ in 0..20 {
+            assert_eq!(locks.lock("b").try_acquire().unwrap_err().kind(), ErrorKind::Closed);
+            assert_eq!(locks.job("c").history().unwrap_err().kind(), ErrorKind::Closed);
+            locks.close().unwrap();
+            one_thread().block_on(locks.as_async().close()).unwrap();
+        }
+        assert_eq!(locks.as_async().backend().capabilities().ttl.max, capabilities.ttl.max);
+        assert!(!guard.is_valid());
+        guard.release().unwrap();
+    });
 }
 
 #[tokio::test]

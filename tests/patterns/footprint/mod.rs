@@ -79,8 +79,6 @@ fn check_column(name: &'static str) {
             let is_queued = || !others.inspect(BUSY_KEY).unwrap().waiters.unwrap_or_default().is_empty();
             dlock_fixtures::wait_until("the client is in the queue", SETTLES_WITHIN, is_queued);
         }
-        limits.check(&format!("entries, {state}"), entries);
-        limits.check(&format!("connections, {state}"), || program.connections());
 
         let rate = limits.of(&format!("requests a minute, {state}"));
         let (began, before) = (Instant::now(), line.requests());
@@ -90,6 +88,7 @@ fn check_column(name: &'static str) {
         assert!(all <= REQUESTS_TO_START + allowed(rate, started), "{name}, {state}: {all} requests");
         assert!(all - before <= REQUESTS_AT_ONCE + allowed(rate, began), "{name}, {state}: {} requests", all - before);
 
+        limits.check(&format!("entries, {state}"), entries);
         limits.check(&format!("connections, {state}"), || program.connections());
         limits.check("other file descriptors", || program.other_descriptors());
         limits.check("threads", || program.threads());

@@ -118,7 +118,10 @@ fn serves_the_lines_of_its_parent() {
                     let job = client().job(key).once_for("1");
                     let _outcome = patiently(async || job.run(async |_| Ok::<_, Error>(())).await).await;
                 }
-                "close" => drop(client().close().await),
+                "close" => {
+                    drop(client().close().await);
+                    guard = None;
+                }
                 "drop" => drop((wait.take(), guard.take(), locks.take())),
                 "fail" => {
                     for _ in 0..5 {
