@@ -7,6 +7,7 @@ use crate::listing::catalog::Catalog;
 use crate::notes::Notes;
 use crate::protocol::call::{Call, IfHeld, Operation, Renewer};
 use crate::protocol::reply::Answer;
+use crate::sweeper::Sweeper;
 use crate::topology::releases::Released;
 use async_trait::async_trait;
 use dlock_core::backend::{
@@ -17,7 +18,6 @@ use futures_core::stream::BoxStream;
 use redis::Value;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio_util::task::AbortOnDropHandle;
 
 /// A client for locks in a Redis server or cluster. Clones share the same connections.
 ///
@@ -83,7 +83,7 @@ pub struct RedisBackend {
     lister: Lister,
     notes: Notes,
     /// `None` for a client that only looks.
-    sweeper: Option<Arc<AbortOnDropHandle<Option<()>>>>,
+    sweeper: Option<Arc<Sweeper>>,
 }
 
 // The trait objects for TLS hide that a caller's panic leaves the connection usable.
@@ -118,8 +118,7 @@ impl RedisBackend {
     pub(crate) fn new(connection: Connection, catalog: Option<Arc<Catalog>>, prefix: String) -> Self {
         let connection = Arc::new(connection);
         let lister = Lister { connection: connection.clone(), catalog };
-        let sweep = || tokio::spawn(crate::sweeper::run(Arc::downgrade(&connection), prefix));
-        let sweeper = (!connection.context.is_read_only).then(|| Arc::new(AbortOnDropHandle::new(sweep())));
+        let sweeper = (!connection.context.is_read_only).then(|| Arc::new(Sweeper::start(&connection, prefix)));
         Self { notes: Notes { connection: connection.clone(), lister: lister.clone() }, connection, lister, sweeper }
     }
 
@@ -296,7 +295,7 @@ impl LockBackend for RedisBackend {
 
     async fn close(&self) -> Result<()> {
         if let Some(sweeper) = &self.sweeper {
-            sweeper.abort();
+            sweeper.stop().await;
         }
         self.connection.finish_releases().await;
         self.connection.close();

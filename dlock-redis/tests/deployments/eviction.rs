@@ -9,10 +9,10 @@ use futures_util::TryStreamExt;
 use futures_util::future::join_all;
 
 /// No scheduled renewal happens during a test.
-const LONG: Duration = Duration::from_secs(3_600);
-const SCRIPT: &str = include_str!("../../src/scripts/lock.lua");
+pub(crate) const LONG: Duration = Duration::from_secs(3_600);
+pub(crate) const SCRIPT: &str = include_str!("../../src/scripts/lock.lua");
 
-fn cache(policy: &str) -> RedisOptions {
+pub(crate) fn cache(policy: &str) -> RedisOptions {
     RedisOptions::default().with_settings(&["--maxmemory", "8mb", "--maxmemory-policy", policy])
 }
 
@@ -33,12 +33,12 @@ fn fill(server: &RedisServer, keys: &[&str]) {
     }
 }
 
-fn copies(server: &RedisServer) -> usize {
+pub(crate) fn copies(server: &RedisServer) -> usize {
     server.command(&["KEYS", "*\tcopy"]).lines().count()
 }
 
 /// The number of keys without a TTL.
-fn lasting_keys(server: &RedisServer) -> usize {
+pub(crate) fn lasting_keys(server: &RedisServer) -> usize {
     let keyspace = server.command(&["INFO", "keyspace"]);
     let count = |name: &str| {
         keyspace.split_once(name).map_or(0, |(_, rest)| rest.split(',').next().unwrap().parse::<usize>().unwrap())
@@ -206,45 +206,4 @@ async fn cluster_keeps_copies_and_is_refused_for_the_policy_of_any_primary() {
     // `connect` goes on without a primary that is slow.
     eventually("the cluster is refused", async || try_connect(&url).await.is_err()).await;
     refused(&cluster.servers[2].url(), ErrorKind::InvalidConfig, "allkeys-lfu").await;
-}
-
-async fn check_crashed_holders_leave_nothing(count: usize) {
-    let server = RedisServer::start_with(&cache("volatile-lru").with_settings(&["--maxmemory", "2gb"]));
-    let mut raw = raw(&server);
-    let script = redis::Script::new(&format!("local COPIES = true {SCRIPT}"));
-    let hash = script.load(&mut raw).unwrap();
-    for thousand in 0..count / 1_000 {
-        let mut grants = redis::pipe();
-        for number in 0..1_000 {
-            let key = format!("shop/{thousand}/{number}");
-            grants.cmd("EVALSHA").arg(&[hash.as_str(), "1", key.as_str(), "aa", "acquire|50|exclusive|1||crashes"]);
-        }
-        grants.exec(&mut raw).unwrap();
-    }
-    assert_eq!(lasting_keys(&server), 2 * count);
-    let locks = connect(&format!("{}?prefix=shop", server.url())).await;
-    let guard = locks.lock("held").ttl(LONG).acquire().await.unwrap();
-    let begun = Instant::now();
-    let mut left = usize::MAX;
-    while left > 2 {
-        // Each count starts a process.
-        tokio::time::sleep(Duration::from_millis(500)).await;
-        eventually("more copies are gone", async || lasting_keys(&server) < left).await;
-        left = lasting_keys(&server);
-    }
-    println!("{count} copies were removed in {:?}", begun.elapsed());
-    assert_eq!(server.command(&["KEYS", "*\tcopy"]), "{shop/held}\tcopy");
-    guard.release().await.unwrap();
-    assert_eq!(lasting_keys(&server), 0);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn crashed_holders_leave_no_lasting_keys() {
-    check_crashed_holders_leave_nothing(3_000).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "full: a million keys take minutes"]
-async fn a_million_crashed_holders_leave_no_lasting_keys() {
-    check_crashed_holders_leave_nothing(1_000_000).await;
 }

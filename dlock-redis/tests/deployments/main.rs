@@ -23,6 +23,7 @@ mod sentinel;
 mod servers;
 mod services;
 mod subscription;
+mod sweeping;
 mod urls;
 
 use dlock_core::{Error, ErrorKind, LockGuard, Locks, Registry, Result};
