@@ -44,7 +44,7 @@ use std::time::Duration;
 /// | `{name}⇥fence` | The last token. It stays for five seconds after a release, and after the server's clock has passed the token. |
 /// | `{name}⇥queue`, `{name}⇥waiters` | the order and the settings of the waiters |
 /// | `{name}⇥withdrawn` | the ids of cancelled requests, of renewals of tickets, and a mark of their last step, so that a late request does no harm |
-/// | `{name}⇥copy` | The lock's value and expiry, on a server that may evict keys with a TTL. While it exists, neither this key nor the fence key has a TTL. |
+/// | `{name}⇥copy` | The lock's value and expiry, on a server that may evict keys with a TTL. While it exists, neither this key nor the fence key has a TTL. For a ticket, it has only the expiry, and the key `name` has no TTL instead. |
 ///
 /// The braces are a hash tag, which keeps the keys of a lock in one slot of a cluster. If the name contains a `}`,
 /// these keys begin with `name⇥⇥`. If such a name has no hash tag of its own, a cluster with several shards gets a

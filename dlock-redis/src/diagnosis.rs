@@ -75,8 +75,7 @@ fn check_eviction(diagnosis: &mut Diagnosis, infos: &[Info]) {
     } else if evictions.contains(&Eviction::Unknown) {
         diagnosis.unknown("eviction", format!("the server does not report maxmemory-policy; {CHECK_POLICY}"));
     } else if evictions.iter().any(Eviction::needs_copies) {
-        let message = "held locks survive eviction; tickets and at_least survive only with maxmemory-policy noeviction";
-        diagnosis.ok("eviction", message);
+        diagnosis.ok("eviction", "the server evicts only keys with a TTL, and locks survive that");
     } else {
         diagnosis.ok("eviction", "the server evicts no keys");
     }

@@ -40,6 +40,9 @@ impl Hello {
     }
 }
 
+/// The policy that Dragonfly reports if it may evict any key.
+const CACHE_MODE: &str = "eviction";
+
 /// The reply to `INFO`. Managed services often disable `CONFIG`, but not `INFO`.
 pub(crate) struct Info(InfoDict);
 
@@ -82,7 +85,7 @@ impl Info {
             _ if self.get::<u64>("maxmemory") == Some(0) => Eviction::Never,
             None => Eviction::Unknown,
             Some(policy) if policy == "noeviction" => Eviction::Never,
-            Some(policy) if policy.starts_with("allkeys-") => Eviction::AnyKey(policy),
+            Some(policy) if policy.starts_with("allkeys-") || policy == CACHE_MODE => Eviction::AnyKey(policy),
             Some(policy) if policy.starts_with("volatile-") => Eviction::KeysWithTtl(policy),
             Some(_) => Eviction::Unknown,
         }
@@ -108,9 +111,10 @@ impl Eviction {
     /// Says why no client can protect a lock on this server, and what to do.
     pub(crate) fn risk(&self) -> Option<String> {
         let Self::AnyKey(policy) = self else { return None };
+        let cure = if policy == CACHE_MODE { "turn off cache_mode" } else { "set it to noeviction or volatile-lru" };
         Some(format!(
-            "maxmemory-policy is {policy}, so a full server removes held locks and job histories; set it to noeviction \
-             or volatile-lru, or use another server"
+            "maxmemory-policy is {policy}, so a full server removes held locks and job histories; {cure}, or use \
+             another server"
         ))
     }
 }

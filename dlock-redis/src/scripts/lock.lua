@@ -23,10 +23,12 @@
 -- such as "permit:3". "tokens" is the number of fencing tokens for the lease. The server notifies the waiter on "channel". Times are
 -- in milliseconds. A fencing token is the grant time in microseconds or the last token plus one, whichever is larger.
 --
--- A lock named "a" uses the following keys. All of them have a TTL, except a copy and the fence key beside it.
+-- A lock named "a" uses the following keys. All of them have a TTL, except a copy, the fence key beside it, and a ticket.
 --   a                   An exclusive lock: "id|token|last token|label".
 --                       A shared lock or permits: a prefix such as "~shared" or "~permit:3", and the holders as JSON. The prefix
 --                       has the smallest limit of the holders, and a holder with a larger one has the field "mode" (rule L2).
+--                       A ticket that the server could evict: the same with the prefix "~exclusive", and without a TTL. No copy may
+--                       restore a ticket, because a client without COPIES adopts it by writing only this key.
 --                       Any other value means that a non-dlock client holds the lock.
 --   {a}<tab>fence       The last token, followed by "|" if a queue or withdrawn ids may exist.
 --   {a}<tab>queue       A list of the waiters' ids.
@@ -35,8 +37,8 @@
 --                       mark of the last step under the ticket ID.
 --   {a}<tab>copy        "time|TTL|value" of the last write of the key "a", with that time in microseconds. The script restores a missing
 --                       key from it. The copy counts only while the fence key's token has a leading zero. A client without COPIES
---                       drops that zero whenever it removes a holder, so no copy undoes its release or its `break`. It can adopt a
---                       ticket without writing the fence key, so a parked lock has no copy.
+--                       drops that zero whenever it removes a holder, so no copy undoes its release or its `break`. Beside a ticket,
+--                       this key is only "time|TTL", so that a sweep finds the ticket when it has expired.
 --
 -- The script runs under Lua 5.1 (Redis, Valkey) and 5.4 (Dragonfly). In 5.4, `math.max` and `math.min` don't take text, and the numbers in
 -- JSON are floats, which `math.floor` turns into integers.
@@ -176,6 +178,8 @@ local function run(key, fence_key, queue, waiters, withdrawn, copy_key, id, name
   local last = name ~= 'keep' and tonumber(match(tostring(fence or 0), '^(%d+)|?$'))
   -- The leases (keyed by id), the number of holders, and the lock mode.
   local leases, count, held_as = {}, 0, nil
+  -- Whether the key is a ticket without a TTL.
+  local is_lasting = false
   if type(value) == 'string' then
     local left = call('PTTL', key)
     local expiry = left < 0 and math.huge or now + left
@@ -190,6 +194,7 @@ local function run(key, fence_key, queue, waiters, withdrawn, copy_key, id, name
     elseif is_json then
       held_as = mode
       leases = decoded
+      is_lasting = mode == 'exclusive'
     else
       held_as = 'unknown'
       -- The value may be an application's data, so no reply contains it. A caller that knows the value may still use it as the id.
@@ -233,7 +238,7 @@ local function run(key, fence_key, queue, waiters, withdrawn, copy_key, id, name
   raise_limit()
 
   -- `is_changed` is true if the leases need to be saved. `fence_duration` is the minimum lifetime of the fence key.
-  local is_changed, fence_duration = false, 0
+  local is_changed, fence_duration = is_lasting and count == 0, 0
 
   local function to_text(token)
     if token >= TOO_LARGE then error({err = 'DLOCKCORRUPT the last token is too large'}) end
@@ -421,13 +426,7 @@ local function run(key, fence_key, queue, waiters, withdrawn, copy_key, id, name
   end
   local is_done, reply = pcall(change)
 
-  -- A lock gets its copy at a request of a running holder. The holders of a shared lock or of permits keep it when one of them leaves.
-  local has_copy = copy_key and last and last < TOO_LARGE and count > 0 and held_as ~= 'unknown'
-  if has_copy then
-    local is_adoption = name == 'transfer' and find(options, '^0|')
-    local is_running = name == 'acquire' or name == 'stay' or name == 'renew' and options == '' or is_adoption
-    has_copy = is_changed and is_running and leases[id] or had_copy and (not is_changed or held_as ~= 'exclusive')
-  end
+  local has_copy = copy_key and last and last < TOO_LARGE and count > 0 and held_as ~= 'unknown' and (is_changed or had_copy or is_lasting)
 
   if is_changed and count == 0 then
     call('DEL', key)
@@ -437,12 +436,16 @@ local function run(key, fence_key, queue, waiters, withdrawn, copy_key, id, name
     -- Begin with `PEXPIRE`. When Redis is out of memory, it rejects any script whose first write could use more memory.
     if value then call('PEXPIRE', key, duration) end
     local text = '~' .. held_as .. cjson.encode(leases)
-    if held_as == 'exclusive' then
-      local holder, lease = next(leases)
-      text = table.concat({holder, lease.token, lease.last, lease.label}, '|')
+    local copy = has_copy and string.format('%.0f|%.0f', micros, duration)
+    local holder, lease = next(leases)
+    if held_as == 'exclusive' and (has_copy or is_lasting) and find(lease.label, '^%[ticket%] ') then
+      call('SET', key, text)
+    else
+      if held_as == 'exclusive' then text = table.concat({holder, lease.token, lease.last, lease.label}, '|') end
+      call('SET', key, text, 'PX', duration)
+      copy = copy and copy .. '|' .. text
     end
-    call('SET', key, text, 'PX', duration)
-    if has_copy then call('SET', copy_key, string.format('%.0f|%.0f|', micros, duration) .. text) end
+    if copy then call('SET', copy_key, copy) end
   end
   if has_copy then
     if is_changed or fence_duration > 0 then

@@ -7,6 +7,8 @@ use dlock_core::{Config, StoreUrl};
 use dlock_fixtures::{RedisCluster, warnings};
 use futures_util::TryStreamExt;
 use futures_util::future::join_all;
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
 
 /// No scheduled renewal happens during a test.
 pub(crate) const LONG: Duration = Duration::from_secs(3_600);
@@ -50,7 +52,17 @@ async fn open(url: StoreUrl) -> Result<Locks> {
     Registry::new().with(dlock_redis::driver()).connect_with(&Config::new(url)).await
 }
 
-/// Runs one call as the last release does, or any client that takes the server for one without a limit.
+/// Makes the server evict every key that it may.
+fn evict_all(server: &RedisServer) {
+    server.expect_ok(&["CONFIG", "SET", "maxmemory", "1"]);
+    let end = Instant::now() + PATIENCE;
+    while server.command(&["DBSIZE"]) != lasting_keys(server).to_string() {
+        assert!(Instant::now() < end, "the server does not evict the keys");
+    }
+    server.expect_ok(&["CONFIG", "SET", "maxmemory", "8mb"]);
+}
+
+/// Runs one call as a client does that takes the server for one without a limit.
 fn call_without_copies(server: &RedisServer, key: &str, id: &str, operation: &str) {
     let reply = server.command(&["EVAL", &format!("local COPIES = false {SCRIPT}"), "1", key, id, operation]);
     assert!(reply.starts_with(|first: char| first.is_ascii_digit()), "{operation}: {reply}");
@@ -93,6 +105,91 @@ async fn evicted_locks_stay_held_under_each_volatile_policy() {
         check_evicted_locks_stay_held(cache(policy)).await;
     }
     check_evicted_locks_stay_held(cache("volatile-ttl").with_settings(&["--rename-command", "INFO", ""])).await;
+}
+
+async fn check_parked_locks_survive(rights: &str) {
+    let users = vec![format!("app on nopass ~* &* {rights}")];
+    let server = RedisServer::start_with(&RedisOptions { users, ..cache("volatile-lru") });
+    let url = server.url().replace("//", "//app:any@");
+    let [holder, contender] = [connect(&url).await, connect(&url).await];
+    let observer = open(url.parse::<StoreUrl>().unwrap().read_only()).await.unwrap();
+    let keys = [("ticket", 10), ("minimum", 200)];
+    let keys = keys.map(|(kind, count)| (0..count).map(|number| format!("{kind}/{number}")).collect::<Vec<_>>());
+    let hand_over = async |key| holder.lock(key).acquire().await.unwrap().into_ticket(LONG).await.unwrap();
+    let tickets = join_all(keys[0].iter().map(hand_over)).await;
+    let finish = async |key| holder.lock(key).at_least(LONG).acquire().await.unwrap().release().await.unwrap();
+    join_all(keys[1].iter().map(finish)).await;
+    let keys = keys.concat();
+    for ticket in &tickets {
+        blocking(|| evict_all(&server));
+        let tries = join_all(keys.iter().map(|key| contender.lock(key).try_acquire())).await;
+        for (key, second) in keys.iter().zip(tries) {
+            assert!(second.unwrap().is_none(), "{key} is lost");
+        }
+        holder.renew_ticket(ticket, LONG).await.unwrap();
+    }
+    blocking(|| evict_all(&server));
+    assert_eq!(observer.list("").try_collect::<Vec<_>>().await.unwrap().len(), keys.len());
+    for (number, ticket) in tickets.iter().enumerate() {
+        let left = observer.inspect(&format!("ticket/{number}")).await.unwrap().holders[0].remaining.unwrap();
+        assert!(LONG / 2 < left && left <= LONG, "{left:?}");
+        if number % 2 == 0 {
+            contender.adopt(ticket).await.unwrap().release().await.unwrap();
+        } else {
+            contender.release_ticket(ticket, None).await.unwrap();
+        }
+    }
+    blocking(|| evict_all(&server));
+    for ticket in &tickets {
+        assert!(contender.adopt(ticket).await.is_err(), "a ticket has come back");
+    }
+    assert_eq!(observer.list("ticket/").try_collect::<Vec<_>>().await.unwrap().len(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tickets_and_minimum_holds_survive_evictions() {
+    check_parked_locks_survive("+@all").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tickets_and_minimum_holds_survive_a_hidden_policy() {
+    check_parked_locks_survive("+@all -info").await;
+}
+
+/// With a TTL of more than 5 s, such an adopter writes only the lock's own key, and so leaves no trace.
+#[tokio::test(flavor = "multi_thread")]
+async fn ticket_stays_used_when_an_adopter_without_copies_crashes() {
+    let server = RedisServer::start_with(&cache("volatile-lru"));
+    let locks = connect(&server.url()).await;
+    let ticket = locks.lock("k").acquire().await.unwrap().into_ticket(LONG).await.unwrap();
+    let helpers = || server.command(&["MGET", "{k}\tfence", "{k}\tcopy"]);
+    let before = helpers();
+    call_without_copies(&server, "k", "aa", &format!("transfer|30000|0|{}|0|crashes", ticket.holder()));
+    assert_eq!(helpers(), before);
+    assert_eq!(server.command(&["PEXPIRE", "k", "1", "XX"]), "1", "the adopter's lease has no TTL");
+    eventually("the adopter's lease has expired", async || server.command(&["EXISTS", "k"]) == "0").await;
+
+    let observer = open(server.url().parse::<StoreUrl>().unwrap().read_only()).await.unwrap();
+    assert!(!observer.inspect("k").await.unwrap().is_held());
+    assert!(locks.adopt(&ticket).await.is_err(), "the ticket has come back");
+    locks.lock("k").try_acquire().await.unwrap().unwrap().release().await.unwrap();
+    assert_eq!(lasting_keys(&server), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ticket_and_minimum_hold_end_on_time_for_every_client() {
+    let server = RedisServer::start_with(&cache("volatile-lru"));
+    let locks = connect(&server.url()).await;
+    let brief = Duration::from_secs(1);
+    let ticket = locks.lock("ticket").acquire().await.unwrap().into_ticket(brief).await.unwrap();
+    locks.lock("minimum").at_least(brief).acquire().await.unwrap().release().await.unwrap();
+    locks.close().await.unwrap();
+    // Another library needs no dlock client to get the lock after a minimum hold.
+    eventually("the key is free", async || server.command(&["SET", "minimum", "own", "NX", "EX", "9"]) == "OK").await;
+    let observer = open(server.url().parse::<StoreUrl>().unwrap().read_only()).await.unwrap();
+    eventually("the ticket has ended", async || !observer.inspect("ticket").await.unwrap().is_held()).await;
+    call_without_copies(&server, "ticket", "aa", "acquire|30000|exclusive|1||next");
+    assert!(connect(&server.url()).await.adopt(&ticket).await.is_err());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -183,6 +280,35 @@ async fn server_that_evicts_any_key_is_refused_unless_the_client_takes_no_locks_
     server.expect_ok(&["CONFIG", "SET", "maxmemory", "0"]);
     let second = Holder::acquire(connect(&server.url()).await.lock("k")).await;
     assert!(first.overlap_with(&second).await > Duration::ZERO);
+}
+
+/// Returns the URL of a relay for one connection, which reports the policy as Dragonfly does in its cache mode.
+fn in_cache_mode(server: &RedisServer) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("redis://{}", listener.local_addr().unwrap());
+    let mut upstream = TcpStream::connect(("127.0.0.1", server.port())).unwrap();
+    std::thread::spawn(move || {
+        let (mut client, _) = listener.accept().unwrap();
+        let [mut from, mut to] = [&client, &upstream].map(|stream| stream.try_clone().unwrap());
+        std::thread::spawn(move || std::io::copy(&mut from, &mut to));
+        let mut buffer = vec![0; 65_536];
+        while let Ok(length @ 1..) = upstream.read(&mut buffer) {
+            // Both texts have the same length.
+            let replies = String::from_utf8_lossy(&buffer[..length]).replace(":noeviction", ":eviction\r\n");
+            let _ = client.write_all(replies.as_bytes());
+        }
+    });
+    url
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn server_in_cache_mode_is_refused() {
+    let server = RedisServer::start_with(&cache("noeviction"));
+    for words in ["cache_mode", "allow_two_holders=eviction"] {
+        refused(&in_cache_mode(&server), ErrorKind::InvalidConfig, words).await;
+    }
+    let careless = connect(&format!("{}?allow_two_holders=eviction", in_cache_mode(&server))).await;
+    careless.lock("k").acquire().await.unwrap().release().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
