@@ -1,10 +1,11 @@
 //! [`Reports`]: what each Sentinel has said last, and which primary follows from that.
 
+mod explanations;
+
 use super::deployment::Deployment;
-use crate::error::most_telling;
 use crate::topology::address::Address;
 use dlock_core::__private::Risk;
-use dlock_core::{Diagnosis, Error, ErrorKind, Moment, Result};
+use dlock_core::{Error, ErrorKind, Moment, Result};
 use std::cmp::Reverse;
 use std::collections::HashSet;
 use std::ops::Range;
@@ -87,8 +88,6 @@ impl Sentinel {
         self.address == *address || self.aliases.contains(address)
     }
 }
-
-const STRANGERS: &str = "remove the Sentinels of other deployments from the URL";
 
 impl Reports {
     pub(super) fn new(addresses: impl Iterator<Item = Address>) -> Self {
@@ -333,46 +332,6 @@ impl Reports {
 
     pub(super) fn is_failing_over(&self) -> bool {
         self.current().any(|report| report.is_failing_over)
-    }
-
-    /// Why the client has no primary.
-    pub(super) fn failure(&self) -> Error {
-        let describe = |one: &Sentinel| Some(format!("{} names {}", one.address, one.report()?.primary));
-        let answered: Vec<_> = self.named().iter().filter_map(describe).collect();
-        if answered.is_empty() {
-            return most_telling(self.sentinels.iter().filter_map(|one| one.failure.clone()).collect());
-        }
-        let message = format!("the Sentinels belong to different deployments ({}); {STRANGERS}", answered.join(", "));
-        Error::new(ErrorKind::Unavailable, message)
-    }
-
-    fn list(&self, is_wanted: impl Fn(&&Sentinel) -> bool) -> Vec<String> {
-        self.sentinels.iter().filter(is_wanted).map(|one| one.address.to_string()).collect()
-    }
-
-    /// Adds the finding `sentinels`.
-    pub(crate) fn judge(&self, diagnosis: &mut Diagnosis) {
-        let strangers = self.list(|one| one.is_stranger);
-        let unsound = self.list(|one| one.current().is_none_or(|report| Some(&report.primary) != self.primary()));
-        let count = self.sentinels.len();
-        if !strangers.is_empty() {
-            diagnosis.warn("sentinels", format!("another deployment answers at {}; {STRANGERS}", strangers.join(", ")));
-        } else if !unsound.is_empty() {
-            let message = format!(
-                "no answer, or another primary, from {} ({} of {count}); a client that reaches only a minority can \
-                 keep a former primary",
-                unsound.join(", "),
-                unsound.len()
-            );
-            diagnosis.warn("sentinels", message);
-        } else if self.listed_size().is_none() {
-            let message = format!(
-                "this user may not list the Sentinels, so the client asks only the {count} in the URL; name all there"
-            );
-            diagnosis.unknown("sentinels", message);
-        } else {
-            diagnosis.ok("sentinels", format!("all Sentinels name the same primary ({count})"));
-        }
     }
 }
 
