@@ -45,6 +45,7 @@ use std::sync::Arc;
 /// |---|---|
 /// | `+sentinel\|master` | follows the newest failover instead of the majority, knows of replicas that are cut off, and lets a running failover finish before it closes |
 /// | `+sentinel\|sentinels` | also asks the Sentinels that the URL omits, and ignores those of other deployments |
+/// | `+sentinel\|replicas` | does not wait at its start for a replica that is down, and names it in errors |
 /// | `+sentinel\|myid` | also recognises a lone Sentinel of another deployment |
 /// | `+subscribe &+switch-master &+promoted-slave` | learns of a failover immediately instead of within a second |
 pub fn driver() -> Driver {

@@ -44,7 +44,7 @@ pub(crate) async fn diagnose(connection: &Connection) -> Result<Diagnosis> {
         (None, _) => {}
     }
     if let Some(sentinels) = connection.sentinels() {
-        sentinels.reports(answer_by).await.judge(&mut diagnosis);
+        sentinels.judge(answer_by, &mut diagnosis).await;
     }
     let infos = join_all(primaries.iter().map(|link| Info::ask(link.connection(), None))).await;
     match infos.into_iter().collect::<Option<Vec<_>>>() {

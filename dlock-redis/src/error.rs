@@ -256,6 +256,12 @@ pub(crate) fn cut_off() -> RedisError {
     redis::make_extension_error(CUT_OFF.to_owned(), Some("too few other servers have heard the primary".to_owned()))
 }
 
+/// Like [`cut_off`], with a likely cause.
+pub(crate) fn cut_off_because(cause: &str) -> RedisError {
+    let detail = format!("too few other servers have heard the primary, and {cause}");
+    redis::make_extension_error(CUT_OFF.to_owned(), Some(detail))
+}
+
 pub(crate) fn no_answer() -> RedisError {
     std::io::Error::new(std::io::ErrorKind::TimedOut, "the server did not answer in time").into()
 }

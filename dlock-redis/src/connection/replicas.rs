@@ -4,7 +4,7 @@
 //! A primary can't tell whether a replica hangs, or whether it is cut off itself. Those that would replace it can.
 
 use super::link::Link;
-use crate::error::cut_off;
+use crate::error::{cut_off, cut_off_because};
 use crate::protocol::server_info::Info;
 use crate::topology::address::Address;
 use async_trait::async_trait;
@@ -25,6 +25,16 @@ const AFTER_SHORTFALL: Duration = Duration::from_secs(10);
 pub(crate) trait Witness: Send + Sync {
     /// How many replicas they could promote instead of this primary, which has listed up to `listed`.
     fn candidates(&self, primary: &Address, listed: u16) -> u16;
+
+    /// How many of those they report as down. Such a replica still counts, because it may come back.
+    fn down(&self) -> u16 {
+        0
+    }
+
+    /// Names the servers that count although they are down, and says what to do.
+    fn dead_entries(&self) -> Option<String> {
+        None
+    }
 
     /// Resolves when so many have heard the primary after `since` that the others are no majority. Returns that time,
     /// or `None` if the primary has been replaced.
@@ -48,14 +58,15 @@ pub(super) struct Needs {
 /// What one connection has seen of its server's replicas.
 pub(crate) struct Replicas {
     state: Mutex<State>,
+    first_seen: Moment,
     /// Locked while a call asks the witness, so that the others share its answer.
     heard_at: tokio::sync::Mutex<Option<Moment>>,
 }
 
 #[derive(Clone, Copy)]
 struct State {
-    /// How many replicas confirm writes.
-    followers: u16,
+    /// How many replicas confirm writes. Without `INFO`, this is unknown until a `WAIT` has failed.
+    followers: Option<u16>,
     most_listed: u16,
     /// When the client last noticed that it has fewer followers than before.
     lost_one_at: Moment,
@@ -65,13 +76,12 @@ struct State {
 impl Replicas {
     pub(super) fn new(info: Option<&Info>, now: Moment) -> Self {
         let state = State {
-            // Without `INFO`, only a `WAIT` shows how many replicas follow.
-            followers: info.map_or(u16::MAX, Info::online_replicas),
+            followers: info.map(Info::online_replicas),
             most_listed: info.map_or(0, listed),
-            lost_one_at: now,
+            lost_one_at: Moment::MIN,
             ignores_info_until: Moment::MIN,
         };
-        Self { state: Mutex::new(state), heard_at: tokio::sync::Mutex::default() }
+        Self { state: Mutex::new(state), first_seen: now, heard_at: tokio::sync::Mutex::default() }
     }
 
     /// Adds the replicas that have joined or come back. Only a `WAIT` makes the client give one up, because a replica's
@@ -80,14 +90,14 @@ impl Replicas {
         let mut state = locked(&self.state);
         state.most_listed = state.most_listed.max(listed(info));
         if state.ignores_info_until <= now {
-            state.followers = state.followers.max(info.proven_replicas());
+            state.followers = state.followers.map(|followers| followers.max(info.proven_replicas()));
         }
     }
 
     /// Only `followers` replicas have confirmed a write that was sent at `sent`.
     pub(super) fn report_shortfall(&self, followers: u16, sent: Moment) {
         let mut state = locked(&self.state);
-        state.followers = followers;
+        state.followers = Some(followers);
         state.lost_one_at = state.lost_one_at.max(sent);
         state.ignores_info_until = sent + AFTER_SHORTFALL;
     }
@@ -95,7 +105,7 @@ impl Replicas {
     /// The server refuses `WAIT`, so each write needs a witness.
     pub(super) fn do_without_wait(&self) {
         let mut state = locked(&self.state);
-        state.followers = 0;
+        state.followers = Some(0);
         state.ignores_info_until = Moment::MAX;
     }
 }
@@ -115,7 +125,21 @@ impl Link {
         };
         let State { followers, most_listed, .. } = *locked(&self.replicas.state);
         let candidates = witness.candidates(&self.address, most_listed);
+        let followers = followers.unwrap_or_else(|| candidates.saturating_sub(witness.down()));
         Needs { replicas: followers.min(candidates), witness: followers < candidates }
+    }
+
+    /// The time after which the witness must have heard the primary, because a lost replica may be the first sign of a
+    /// partition. A replica that did not follow when the connection was opened may have been lost just then, unless the
+    /// witness already reports it as down.
+    fn last_loss(&self, witness: &dyn Witness) -> Moment {
+        let State { followers, most_listed, lost_one_at, .. } = *locked(&self.replicas.state);
+        let living = witness.candidates(&self.address, most_listed).saturating_sub(witness.down());
+        if followers.is_some_and(|followers| followers < living) {
+            lost_one_at.max(self.replicas.first_seen)
+        } else {
+            lost_one_at
+        }
     }
 
     /// Decides whether a write counts that a replica may lack. The write has just got its reply.
@@ -126,17 +150,20 @@ impl Link {
         let context = &self.context;
         let witness = self.witness().ok_or_else(cut_off)?;
         let now = context.clock.now();
-        let since = locked(&self.replicas.state).lost_one_at.max(now - HEARD);
+        let since = self.last_loss(&*witness).max(now - HEARD);
         let is_heard = async {
             let is_failing_over = witness.knows_of_failover(&self.address).await;
             let mut heard_at = self.replicas.heard_at.lock().await;
             if is_failing_over || *heard_at < Some(since) {
-                *heard_at = witness.heard(self, since).await;
+                *heard_at = witness.clone().heard(self, since).await;
             }
             heard_at.is_some()
         };
         // The rest of the time is for `WAIT`, and for undoing a grant.
         let limit = now + context.op_timeout / 5 * 2;
-        if context.clock.timeout_at(limit, is_heard).await == Some(true) { Ok(()) } else { Err(cut_off()) }
+        if context.clock.timeout_at(limit, is_heard).await == Some(true) {
+            return Ok(());
+        }
+        Err(witness.dead_entries().map_or_else(cut_off, |dead| cut_off_because(&dead)))
     }
 }

@@ -16,6 +16,7 @@ mod notes;
 mod partitions;
 mod pauses;
 mod power_loss;
+mod replaced;
 mod replicas;
 mod restarts;
 mod revoked;

@@ -1,6 +1,7 @@
 //! A primary is cut off together with a client, while the others elect its successor (rule D11).
 
 use crate::holders::Holder;
+use crate::replaced::replace_a_replica;
 use crate::*;
 use dlock_fixtures::{Network, Nodes, RedisCluster, RedisSentinels};
 use tokio::runtime::Runtime;
@@ -67,9 +68,14 @@ fn check(
 }
 
 fn with_sentinel(partition: Partition) {
+    with_sentinel_after(partition, |_| {});
+}
+
+fn with_sentinel_after(partition: Partition, prepare: fn(&mut RedisSentinels)) {
     let network = Network::enter();
     let options = RedisOptions::default();
     let mut deployment = RedisSentinels::start(2, FAIL_AFTER, &options, &options);
+    prepare(&mut deployment);
     let mut minority = deployment.servers[0].server().node() | deployment.sentinels[0].server().node();
     if partition == Partition::KeepsOneReplica {
         minority = minority | deployment.servers[1].server().node();
@@ -105,6 +111,15 @@ fn sentinel_primary_that_is_cut_off_gives_no_second_holder() {
 #[ignore = "full: waits for a failover"]
 fn sentinel_primary_whose_connections_are_reset_gives_no_second_holder() {
     with_sentinel(Partition::ResetsConnections);
+}
+
+#[test]
+#[ignore = "full: waits for failovers"]
+fn sentinel_primary_with_a_replaced_replica_gives_no_second_holder() {
+    for partition in [Partition::KeepsOneReplica, Partition::DropsPackets, Partition::ResetsConnections] {
+        let check = move || with_sentinel_after(partition, |deployment| drop(replace_a_replica(deployment)));
+        std::thread::spawn(check).join().unwrap();
+    }
 }
 
 #[test]

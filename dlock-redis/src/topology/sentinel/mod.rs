@@ -5,20 +5,18 @@
 //! (rule D7).
 
 mod deployment;
+mod open_sentinel;
 mod reports;
 
 use crate::connection::context::Context;
 use crate::connection::dialer::Dialer;
 use crate::connection::link::{Link, Unfit};
 use crate::connection::replicas::Witness;
-use crate::connection::socket::Socket;
-use crate::error::from_redis;
-use crate::protocol::server_info::{Hello, ServerMode};
 use crate::topology::address::Address;
 use async_trait::async_trait;
-use dlock_core::{Error, ErrorKind, Moment, Result};
-use redis::{FromRedisValue, PushInfo, PushKind, RedisResult};
-use reports::{Report, Reports};
+use dlock_core::{Diagnosis, Error, ErrorKind, Moment, Result};
+use open_sentinel::OpenSentinel;
+use reports::Reports;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -55,13 +53,6 @@ struct Shared {
     polls: watch::Sender<()>,
 }
 
-/// A connection to one Sentinel.
-struct OpenSentinel {
-    socket: Socket,
-    /// The Sentinel's id, which can't change while the connection lasts. `None` if the user may not ask for it.
-    id: Option<String>,
-}
-
 impl Sentinels {
     pub(crate) fn new(service: String, servers: Vec<(Dialer, Address)>) -> Self {
         Self { service, servers }
@@ -91,10 +82,10 @@ impl Watch {
         self.shared.reports.borrow().primary().cloned()
     }
 
-    /// Gives each Sentinel until `answer_by` for its first answer.
-    pub(crate) async fn reports(&self, answer_by: Moment) -> Reports {
+    /// Adds the finding `sentinels`. Gives each Sentinel until `answer_by` for its first answer.
+    pub(crate) async fn judge(&self, answer_by: Moment, diagnosis: &mut Diagnosis) {
         self.until(answer_by, |reports| !reports.is_any_pending()).await;
-        self.shared.reports.borrow().clone()
+        self.shared.reports.borrow().judge(&self.shared.service, diagnosis);
     }
 
     /// Connects to the primary. `on_close` runs when the connection breaks.
@@ -177,6 +168,14 @@ impl Witness for Shared {
         listed.max(self.reports.borrow().replicas())
     }
 
+    fn down(&self) -> u16 {
+        self.reports.borrow().down_replicas()
+    }
+
+    fn dead_entries(&self) -> Option<String> {
+        self.reports.borrow().dead_entries(&self.service)
+    }
+
     async fn heard(self: Arc<Self>, primary: &Link, since: Moment) -> Option<Moment> {
         while self.reports.borrow().primary() == Some(&primary.address) {
             let heard = self.reports.borrow().heard(&primary.address);
@@ -240,23 +239,27 @@ impl Shared {
         let news = Arc::new(Notify::new());
         let mut polls = self.polls.subscribe();
         let mut sentinel: Option<OpenSentinel> = None;
+        let mut is_polled = false;
         while !context.is_closed.load(Ordering::Relaxed) {
             let asked = context.clock.now();
             polls.mark_unchanged();
             let answer = match sentinel.take() {
-                Some(open) => {
-                    let report = context.within(asked + ASK_AGAIN, self.ask(&open.socket, address)).await;
+                Some(mut open) => {
                     // A gateway may have dropped the connection, so only a new one shows that the Sentinel is silent.
-                    let Ok(report) = report else { continue };
-                    Ok((open, report))
+                    if context.within(asked + ASK_AGAIN, open.ask_again(asked, is_polled)).await.is_err() {
+                        continue;
+                    }
+                    Ok(open)
                 }
-                None => context.within(context.answer_by(), self.open(dialer, address, news.clone())).await,
+                None => {
+                    let opening = OpenSentinel::open(dialer, address, &self.service, news.clone(), asked);
+                    context.within(context.answer_by(), opening).await
+                }
             };
             match answer {
-                Ok((open, report)) => {
-                    let report = Report { id: open.id.clone(), ..report };
+                Ok(open) => {
+                    self.change(|reports| reports.answered(address, asked, open.report.clone()));
                     sentinel = Some(open);
-                    self.change(|reports| reports.answered(address, asked, report));
                 }
                 Err(error) => {
                     tracing::debug!(
@@ -271,11 +274,13 @@ impl Shared {
                 let reports = self.reports.borrow();
                 reports.primary().is_none() || sentinel.is_some() && reports.is_failing_over()
             };
-            tokio::select! {
-                () = context.clock.sleep(if is_urgent { ASK_SOON } else { ASK_AGAIN }) => {}
-                () = news.notified() => {}
-                _ = polls.changed() => {}
-            }
+            // Otherwise, each grant would dial each Sentinel that was ever replaced.
+            let is_dead = sentinel.is_none() && self.reports.borrow().is_down(address);
+            is_polled = tokio::select! {
+                () = context.clock.sleep(if is_urgent { ASK_SOON } else { ASK_AGAIN }) => false,
+                () = news.notified() => false,
+                _ = polls.changed(), if !is_dead => true,
+            };
         }
     }
 
@@ -293,82 +298,4 @@ impl Shared {
             }
         });
     }
-
-    async fn open(&self, dialer: &Dialer, address: &Address, news: Arc<Notify>) -> Result<(OpenSentinel, Report)> {
-        let on_push = move |push: PushInfo| {
-            if push.kind == PushKind::Message {
-                news.notify_one();
-            }
-        };
-        let socket = dialer.dial(address, on_push).await.map_err(|error| match error.kind() {
-            ErrorKind::Unauthorized => {
-                let message = "the Sentinel rejected the credentials; set sentinel_password, and sentinel_username if \
-                               it has users";
-                Error::new(ErrorKind::Unauthorized, message)
-            }
-            _ => error,
-        })?;
-        let mut first = socket.connection.clone();
-        let mut second = socket.connection.clone();
-        let (server, id, _, _, report) = tokio::join!(
-            Hello::ask(socket.connection.clone()),
-            async { redis::cmd("SENTINEL").arg("MYID").query_async(&mut socket.connection.clone()).await },
-            first.subscribe("+switch-master"),
-            // The Sentinel that runs a failover announces the switch only after it has turned all replicas around.
-            second.subscribe("+promoted-slave"),
-            self.ask(&socket, address),
-        );
-        if server.map_err(from_redis)?.mode != ServerMode::Sentinel {
-            let message =
-                "the server is not a Sentinel; use the Sentinels' addresses (usually port 26379), or write redis://";
-            return Err(Error::invalid_config(message));
-        }
-        let report = report?;
-        Ok((OpenSentinel { socket, id: if_allowed(id)? }, report))
-    }
-
-    /// Returns a report without the Sentinel's id.
-    async fn ask(&self, socket: &Socket, address: &Address) -> Result<Report> {
-        // The epoch comes first, so that a new epoch never gets an old address. During a failover, the address in the
-        // reply to `MASTER` is still the old one.
-        let (state, primary, peers) = tokio::join!(
-            biased;
-            self.query::<HashMap<String, String>>(socket, "MASTER"),
-            self.query::<Option<(String, u16)>>(socket, "GET-MASTER-ADDR-BY-NAME"),
-            self.query::<Vec<HashMap<String, String>>>(socket, "SENTINELS"),
-        );
-        let (host, port) = primary.map_err(from_redis)?.ok_or_else(|| {
-            Error::invalid_config(
-                "the Sentinel does not know this service; use the name from the line `sentinel monitor` of its \
-                 configuration",
-            )
-        })?;
-        let state = state.unwrap_or_default();
-        let field = |name| state.get(name).map_or("", String::as_str);
-        let is_promoted = matches!(field("failover-state"), "reconf_slaves" | "update_config");
-        let is_failing_over = field("flags").contains("failover_in_progress") && !is_promoted;
-        let peer = |fields: &HashMap<String, String>| {
-            let address = address.neighbour(fields.get("ip")?, fields.get("port")?.parse().ok()?);
-            Some((fields.get("runid")?.clone(), address))
-        };
-        Ok(Report {
-            id: None,
-            peers: if_allowed(peers)?.map(|peers| peers.iter().filter_map(peer).collect()),
-            primary: Address::Tcp { host, port },
-            epoch: field("config-epoch").parse().ok(),
-            is_failing_over,
-            silence: Duration::from_millis(field("last-ok-ping-reply").parse().unwrap_or(0)),
-            replicas: field("num-slaves").parse().ok(),
-        })
-    }
-
-    async fn query<T: FromRedisValue>(&self, socket: &Socket, what: &str) -> RedisResult<T> {
-        redis::cmd("SENTINEL").arg(what).arg(&self.service).query_async(&mut socket.connection.clone()).await
-    }
-}
-
-/// `None` if the Sentinel has refused the command. A broken connection is an error, because a report without ids could
-/// be anybody's.
-fn if_allowed<T>(reply: RedisResult<T>) -> Result<Option<T>> {
-    reply.map(Some).or_else(|error| if error.is_io_error() { Err(from_redis(error)) } else { Ok(None) })
 }

@@ -2,7 +2,9 @@
 
 use super::{Reports, Sentinel};
 use crate::error::most_telling;
+use crate::topology::address::Address;
 use dlock_core::{Diagnosis, Error, ErrorKind};
+use std::collections::BTreeSet;
 
 const STRANGERS: &str = "remove the Sentinels of other deployments from the URL";
 
@@ -22,8 +24,26 @@ impl Reports {
         self.sentinels.iter().filter(is_wanted).map(|one| one.address.to_string()).collect()
     }
 
+    /// Names the servers that are down. Sentinels never forget one, although it may have been replaced long ago.
+    pub(crate) fn dead_entries(&self, service: &str) -> Option<String> {
+        let replicas: BTreeSet<_> = self.current().flat_map(|report| &report.down_replicas).collect();
+        let peers: BTreeSet<_> = self.current().flat_map(|report| &report.down_peers).collect();
+        let named = |kind: &'static str| move |address: &Address| format!("{kind} {address}");
+        let replicas = replicas.into_iter().map(named("replica"));
+        let dead: Vec<_> = replicas.chain(peers.into_iter().map(named("Sentinel"))).collect();
+        if dead.is_empty() {
+            return None;
+        }
+        Some(format!(
+            "the Sentinels still count servers that are down ({}); start them, or if they are gone for good, run \
+             SENTINEL RESET {service} on one Sentinel after another, 30 s apart",
+            dead.join(", ")
+        ))
+    }
+
     /// Adds the finding `sentinels`.
-    pub(crate) fn judge(&self, diagnosis: &mut Diagnosis) {
+    pub(crate) fn judge(&self, service: &str, diagnosis: &mut Diagnosis) {
+        let dead = self.dead_entries(service);
         let strangers = self.list(|one| one.is_stranger);
         let unsound = self.list(|one| one.current().is_none_or(|report| Some(&report.primary) != self.primary()));
         let count = self.sentinels.len();
@@ -32,11 +52,14 @@ impl Reports {
         } else if !unsound.is_empty() {
             let message = format!(
                 "no answer, or another primary, from {} ({} of {count}); a client that reaches only a minority can \
-                 keep a former primary",
+                 keep a former primary{}",
                 unsound.join(", "),
-                unsound.len()
+                unsound.len(),
+                dead.map(|dead| format!("; {dead}")).unwrap_or_default()
             );
             diagnosis.warn("sentinels", message);
+        } else if let Some(dead) = dead {
+            diagnosis.warn("sentinels", dead);
         } else if self.listed_size().is_none() {
             let message = format!(
                 "this user may not list the Sentinels, so the client asks only the {count} in the URL; name all there"

@@ -26,6 +26,10 @@ pub(crate) struct Report {
     pub(crate) silence: Duration,
     /// How many replicas this Sentinel knows, including those that are down.
     pub(crate) replicas: Option<u16>,
+    /// The replicas that it reports as down. Empty if the client has not asked.
+    pub(crate) down_replicas: Vec<Address>,
+    /// The other Sentinels that it reports as down.
+    pub(crate) down_peers: Vec<Address>,
 }
 
 impl Report {
@@ -295,6 +299,19 @@ impl Reports {
         votes.map(|report| report.replicas.unwrap_or(1)).max().unwrap_or(0)
     }
 
+    /// How many of those are down, according to the Sentinel that hears the most.
+    pub(super) fn down_replicas(&self) -> u16 {
+        let votes = self.sentinels.iter().filter_map(|one| one.vote.as_ref());
+        let down = |report: &Report| u16::try_from(report.down_replicas.len()).unwrap_or(0);
+        let living = votes.map(|report| report.replicas.unwrap_or(1).saturating_sub(down(report))).max();
+        self.replicas() - living.unwrap_or(0)
+    }
+
+    /// Whether a member reports the Sentinel at this address as down.
+    pub(super) fn is_down(&self, address: &Address) -> bool {
+        self.current().any(|report| report.down_peers.contains(address))
+    }
+
     /// The latest time since which half of the Sentinels have heard this primary. `None` during a failover, because a
     /// planned one replaces a primary that they all hear.
     pub(super) fn heard(&self, primary: &Address) -> Option<Moment> {
@@ -360,6 +377,8 @@ mod tests {
             is_failing_over: false,
             silence: Duration::ZERO,
             replicas: None,
+            down_replicas: Vec::new(),
+            down_peers: Vec::new(),
         }
     }
 
