@@ -2,6 +2,7 @@
 
 use dlocks::{Locks, Moment, Registry};
 use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
 use tokio::task::JoinHandle;
 
 #[derive(Clone, Debug, Default)]
@@ -12,6 +13,8 @@ pub(crate) struct Context {
     pub(crate) wait_until: Option<Moment>,
     /// Whether the user wants a single attempt.
     pub(crate) tries_once: bool,
+    /// The `--ttl` of that attempt. After a failover, connecting waits until the store may grant such a lock.
+    pub(crate) ttl_of_attempt: Option<Duration>,
     /// The label that `dlock run` has given to its locks.
     pub(crate) label: Arc<OnceLock<String>>,
     /// The clients that must be closed, however the command ends.

@@ -39,6 +39,11 @@ pub(crate) async fn run(mut cli: Cli) -> Result<ExitCode, Failure> {
     let due = SystemTime::now();
     let limit = wait_limit(&cli.command);
     cli.store.context.tries_once = limit == Some(Duration::ZERO);
+    if let Command::Run(args) = &cli.command
+        && cli.store.context.tries_once
+    {
+        cli.store.context.ttl_of_attempt = args.ttl;
+    }
     cli.store.context.wait_until = limit.filter(|limit| !limit.is_zero()).map(|limit| Clock::system().now() + limit);
     let store = cli.store.clone();
     // `dlock move` has two stores of its own.

@@ -20,6 +20,7 @@ const MOVE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Connects for a command that takes a lock.
 pub(crate) async fn connect(store: &StoreArgs, label: Option<String>) -> Result<Locks, Failure> {
     let mut config = config(url(store)?, store);
+    config.ttl = store.context.ttl_of_attempt;
     config.label = label.inspect(|label| drop(store.context.label.set(label.clone())));
     connect_with(store, &config, messages::queue).await
 }
@@ -114,6 +115,7 @@ pub(crate) fn config(url: StoreUrl, store: &StoreArgs) -> Config {
     config.is_prefix_checked = true;
     // A URL that is shared with a service may have `lazy=true`, but every command needs the store at once.
     config.lazy = Some(false);
+    config.leaves_pause_to_calls = store.context.wait_until.is_some();
     config.wait_through_outages = Some(true);
     config
 }

@@ -10,6 +10,8 @@ mod inspect;
 mod local;
 mod outage;
 mod parked;
+#[cfg(feature = "sql")]
+mod promotion;
 mod run;
 #[cfg(target_os = "linux")]
 mod secrets;

@@ -47,6 +47,9 @@ pub struct Config {
     /// Whether the caller has already warned about a slip in `prefix`.
     #[doc(hidden)]
     pub is_prefix_checked: bool,
+    /// Whether connecting leaves a store's pause to the calls, as it does for a lazy client.
+    #[doc(hidden)]
+    pub leaves_pause_to_calls: bool,
 }
 
 impl Config {
@@ -68,6 +71,7 @@ impl Config {
             own_thread: None,
             lazy: None,
             is_prefix_checked: false,
+            leaves_pause_to_calls: false,
         }
     }
 

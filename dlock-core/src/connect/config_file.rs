@@ -35,6 +35,8 @@ struct Table {
     in_flight: Option<usize>,
     #[serde(skip)]
     is_prefix_checked: bool,
+    #[serde(skip)]
+    leaves_pause_to_calls: bool,
 }
 
 impl<'de> Deserialize<'de> for Config {

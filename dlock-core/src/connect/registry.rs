@@ -142,7 +142,7 @@ impl Registry {
         if let Some(ttl) = config.ttl {
             settings.url.set_param("ttl", humantime::format_duration(ttl).to_string());
         }
-        if let Some(lazy) = config.lazy {
+        if let Some(lazy) = if config.leaves_pause_to_calls { Some(true) } else { config.lazy } {
             settings.url.set_param("lazy", lazy.to_string());
         }
         if let Some(prefix) = &settings.prefix {

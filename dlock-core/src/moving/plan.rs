@@ -302,7 +302,7 @@ impl MovingBackend {
     pub(crate) async fn connect(registry: &Registry, url: &StoreUrl, urls: [StoreUrl; 2]) -> Result<Self> {
         let op_timeout = url.op_timeout()?;
         let offsets = [urls[0].token_offset()?, urls[1].token_offset()?];
-        let [old, new] = connect_sides(registry, &urls).await?;
+        let [old, new] = connect_sides(registry, &with_settings_of(url, urls)).await?;
         let pair = Pair::new(old, new, offsets, op_timeout)?;
         // A client that may not read the switch fails now, and not at its first lock.
         let checked = async {
@@ -317,6 +317,16 @@ impl MovingBackend {
             }
         }
     }
+}
+
+/// These settings of the client decide how long a store's `connect` waits after a failover.
+fn with_settings_of(client: &StoreUrl, mut urls: [StoreUrl; 2]) -> [StoreUrl; 2] {
+    for name in ["ttl", "lazy"] {
+        if let Some(value) = client.param(name) {
+            urls.iter_mut().for_each(|url| url.set_param(name, value.to_owned()));
+        }
+    }
+    urls
 }
 
 async fn connect_sides(registry: &Registry, [old, new]: &[StoreUrl; 2]) -> Result<[Side; 2]> {

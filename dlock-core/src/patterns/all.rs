@@ -350,6 +350,7 @@ impl Attempt {
         match time_up {
             Some(end) if now >= end => false,
             Some(_) if store.settings.wait_through_outages => true,
+            _ if error.pause_end().is_some() => true,
             _ => error.is_unanswered(now.since(sent), store.settings.op_timeout),
         }
     }

@@ -94,13 +94,13 @@ impl AnyLock {
             let tried_by = limit.map_or(Moment::MAX, |limit| asked + (limit / 2).max(FIRST_ANSWER));
             let mut first_pass = this.clone();
             first_pass.choices.iter_mut().for_each(|lock| lock.0.waits_if_busy = true);
-            match clock.timeout_at(tried_by, first_pass.try_acquire()).await {
+            let first_error = match clock.timeout_at(tried_by, first_pass.try_acquire()).await {
                 Some(Ok(Some(guard))) => return Ok(guard),
                 Some(Err(error)) if !this.locks.0.store.retry(Stake::Wait, Moment::MAX).outlasts(&error) => {
                     return Err(error);
                 }
-                _ => {}
-            }
+                tried => tried.and_then(Result::err),
+            };
             // A limit of zero would mean one attempt, whose refusal could overtake a grant.
             let left = limit.map(|limit| (asked + limit).since(clock.now()).max(Duration::from_millis(1)));
             let waits = this.choices.iter().cloned().map(|mut lock| {
@@ -124,6 +124,12 @@ impl AnyLock {
             let time_up = limit.map_or(Moment::MAX, |limit| asked + limit).min(clock.now());
             if let Some(left) = this.left_queues(Selection::ALL, time_up + GRACE) {
                 left.await;
+            }
+            // A pause lasts longer for a longer TTL, so it may still keep the call from a lock that nobody holds.
+            if let Some(paused) = first_error.filter(|error| error.pause_end() > Some(clock.now()))
+                && error.kind() == ErrorKind::TimedOut
+            {
+                return Err(paused);
             }
             Err(match error.lock_info().cloned() {
                 Some(info) if error.kind() == ErrorKind::TimedOut && !error.is_crowded() => {

@@ -108,11 +108,13 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
     }
 
     async fn try_acquire(&self, request: &Request) -> Result<Attempt> {
-        self.try_outside_pause(request).await
+        self.check_pause(request).await?;
+        let attempt = self.try_once(request).await?;
+        self.unless_paused(request, attempt).await
     }
 
     async fn acquire(&self, request: &Request) -> Result<Attempt> {
-        self.wait_beyond_pause(request).await
+        self.wait_outside_pause(request).await
     }
 
     async fn withdraw(&self, request: &Request) -> Result<()> {
@@ -162,14 +164,10 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
 
     async fn adopt(&self, request: &Request, parked: &Parked) -> Result<Option<Arc<dyn Lease>>> {
         // The store may have lost another adoption of the same lock.
-        if let Some(pause) = self.pause(request).await? {
-            return Err(pause.into_error(Effect::NotApplied));
-        }
+        self.check_pause(request).await?;
         let adopted = transfer(&self.0, &parked.holder, request, self.0.store.origin()).await?;
-        if adopted.is_some()
-            && let Some(pause) = self.pause(request).await.map_err(|error| error.with_effect(Effect::Unknown))?
-        {
-            return Err(pause.into_error(Effect::Unknown));
+        if adopted.is_some() {
+            self.check_pause(request).await.map_err(|error| error.with_effect(Effect::Unknown))?;
         }
         Ok(adopted.map(|(holder, sent)| self.lease(request, &holder, sent, holder.entry.ttl(), None)))
     }

@@ -1,74 +1,56 @@
 //! [`GrantPause`]: a time in which a store grants nothing, because it may have lost leases that are still valid.
 
+use super::RecordStore;
 use super::backend::RecordBackend;
-use super::{Edit, RecordStore};
-use crate::{Attempt, Effect, Error, ErrorKind, LockInfo, Moment, Request, Result};
+use crate::{Attempt, Effect, Error, ErrorKind, Moment, Request, Result};
 
 /// The result of [`RecordStore::grant_pause`].
 #[derive(Clone, Debug)]
 pub struct GrantPause {
     /// When every lost lease has ended.
     pub until: Moment,
-    /// The message for a caller that does not wait. It names the cause, and what to do.
+    /// The message for a caller that does not wait that long. It names the cause, and what to do.
     pub reason: String,
 }
 
-impl GrantPause {
-    pub(super) fn into_error(self, effect: Effect) -> Error {
-        Error::new(ErrorKind::Unavailable, self.reason).with_effect(effect)
-    }
-}
-
 impl<S: RecordStore> RecordBackend<S> {
-    /// Returns the pause that applies to this request now.
-    pub(super) async fn pause(&self, request: &Request) -> Result<Option<GrantPause>> {
+    /// Fails if a pause applies to this request now.
+    pub(super) async fn check_pause(&self, request: &Request) -> Result<()> {
         if !self.0.store.may_pause_grants() {
-            return Ok(None);
+            return Ok(());
         }
-        let pause = self.0.store.grant_pause(request.ttl(), self.0.clock.now() + request.op_timeout()).await;
-        pause.map_err(|error| error.with_effect(Effect::NotApplied))
-    }
-
-    /// The reply that has granted a lease may be the first one of a new server. If a pause applies, this method gives
-    /// the lease back.
-    async fn pause_after(&self, request: &Request, attempt: &Attempt) -> Result<Option<GrantPause>> {
-        let Attempt::Acquired(lease) = attempt else { return Ok(None) };
-        let pause = self.pause(request).await;
-        if !matches!(pause, Ok(None)) {
-            let released = lease.release(self.0.clock.now() + request.op_timeout()).await;
-            released.map_err(|error| error.with_effect(Effect::Unknown))?;
-            request.restart_with_new_id();
-        }
-        pause
-    }
-
-    pub(super) async fn try_outside_pause(&self, request: &Request) -> Result<Attempt> {
-        if let Some(pause) = self.pause(request).await? {
-            return Err(pause.into_error(Effect::NotApplied));
-        }
-        let attempt = self.try_once(request).await?;
-        match self.pause_after(request, &attempt).await? {
-            Some(pause) => Err(pause.into_error(Effect::NotApplied)),
-            None => Ok(attempt),
+        match self.0.store.grant_pause(request.ttl(), self.0.clock.now() + request.op_timeout()).await {
+            Ok(None) => Ok(()),
+            Ok(Some(pause)) => Err(Error::new(ErrorKind::Unavailable, pause.reason).with_pause_until(pause.until)),
+            Err(error) => Err(error.with_effect(Effect::NotApplied)),
         }
     }
 
-    pub(super) async fn wait_beyond_pause(&self, request: &Request) -> Result<Attempt> {
-        loop {
-            while let Some(pause) = self.pause(request).await? {
-                let info = LockInfo::free(request.key().clone());
-                request.report_waiting(info.clone());
-                if self.0.clock.timeout_at(pause.until, request.cancel().fired()).await.is_some() {
-                    if request.was_queued() {
-                        self.0.edit(request.key(), Edit::Remove(request.holder()), request.op_timeout()).await?;
-                    }
-                    return Ok(Attempt::Held(info));
-                }
+    /// The reply to `attempt` may be the first one of a new server. If a pause applies, this method gives the lease
+    /// back.
+    pub(super) async fn unless_paused(&self, request: &Request, attempt: Attempt) -> Result<Attempt> {
+        let Err(error) = self.check_pause(request).await else { return Ok(attempt) };
+        if let Attempt::Acquired(lease) = attempt {
+            match lease.release(self.0.clock.now() + request.op_timeout()).await {
+                Ok(_) => drop(request.restart_with_new_id()),
+                // The release may still arrive, and would free a later lease with the same id (rule R1).
+                Err(_) => request.restart_without(vec![lease.holder()]),
             }
-            let attempt = self.wait_in_queue(request).await?;
-            if self.pause_after(request, &attempt).await?.is_none() {
-                return Ok(attempt);
+        }
+        Err(error)
+    }
+
+    pub(super) async fn wait_outside_pause(&self, request: &Request) -> Result<Attempt> {
+        if let Err(error) = self.check_pause(request).await {
+            if error.pause_end().is_some() && request.was_queued() {
+                // The queue entry would expire during the pause, and might hold the lock for nobody until then.
+                request.restart_without(vec![request.holder()]);
             }
+            return Err(error);
+        }
+        match self.wait_in_queue(request).await? {
+            cancelled @ Attempt::Held(_) => Ok(cancelled),
+            acquired => self.unless_paused(request, acquired).await,
         }
     }
 }

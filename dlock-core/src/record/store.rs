@@ -110,7 +110,8 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
 
     // Rule E16.
     /// Returns a pause if the store may have lost a lease with this TTL that is still valid, as after a failover. Until
-    /// its end, waiters wait, and tries and adoptions fail. Renewals, releases and reads go on.
+    /// its end, waiters wait, and tries, adoptions and waits that run out of time fail with `Unavailable`. Renewals,
+    /// releases and reads go on.
     ///
     /// # Errors
     /// Fails if the store does not answer by `answer_by`.

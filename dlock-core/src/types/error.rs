@@ -1,7 +1,7 @@
 //! [`Error`]: what went wrong, and whether the operation may have changed the store.
 
 use super::location::Location;
-use crate::{Host, LockInfo, LockKey, LostCause};
+use crate::{Host, LockInfo, LockKey, LostCause, Moment};
 use std::borrow::Cow;
 use std::error::Error as StdError;
 use std::fmt;
@@ -86,6 +86,7 @@ struct Inner {
     has_moved: bool,
     is_passing: bool,
     has_lasted: bool,
+    pause_end: Option<Moment>,
     is_of_tls_mismatch: bool,
     /// Whether the request may have been sent, although it has no effect.
     is_of_read: bool,
@@ -125,6 +126,7 @@ impl Error {
             has_moved: false,
             is_passing: false,
             has_lasted: false,
+            pause_end: None,
             is_of_tls_mismatch: false,
             is_of_read: false,
             blame: Blame::Certain,
@@ -280,6 +282,21 @@ impl Error {
     /// Redis replica is either wrong, or in the middle of a failover.
     pub fn is_passing(&self) -> bool {
         self.0.is_passing
+    }
+
+    // Rules E16 and T6.
+    /// Records that the store grants no lock before `end`, as after a failover. A backend returns such an
+    /// [`Unavailable`](ErrorKind::Unavailable) error at once, also from `acquire`. A waiter then asks again at `end`,
+    /// or gets this error if its time is up before.
+    #[must_use]
+    pub fn with_pause_until(mut self, end: Moment) -> Self {
+        self.0.pause_end = Some(end);
+        self
+    }
+
+    /// See [`with_pause_until`](Self::with_pause_until).
+    pub(crate) fn pause_end(&self) -> Option<Moment> {
+        self.0.pause_end
     }
 
     /// The cause, without the backend, the operation and the key.

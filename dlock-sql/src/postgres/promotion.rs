@@ -25,12 +25,19 @@ pub(super) fn statements(table: &str) -> PromotionStatements {
         "least(clock_timestamp(), CASE timeline_id WHEN timeline THEN checkpoint_time + interval '1 s' END)";
     let was_standby = "pg_last_wal_replay_lsn() IS NOT NULL AND coalesce(pg_last_xact_replay_timestamp(), \
                        pg_postmaster_start_time()) > now() - interval '10 min'";
+    // A standby replays a log, has no WAL writer, and neither vacuums nor analyzes. Statistics from before the server's
+    // start may be those of an earlier term as a primary.
+    let signs = "CASE WHEN pg_last_wal_replay_lsn() IS NULL THEN pg_postmaster_start_time() END, \
+                 (SELECT min(backend_start) FROM pg_stat_activity WHERE backend_type = 'walwriter'), \
+                 (SELECT min(done) FROM pg_stat_all_tables, unnest(ARRAY[last_vacuum, last_autovacuum, last_analyze, \
+                 last_autoanalyze]) done WHERE done > pg_postmaster_start_time())";
     PromotionStatements {
         history: format!(
             "SELECT timeline AS version, (extract(epoch FROM {promoted_by}) * 1000000)::bigint AS number, \
              ({was_standby})::int::bigint AS token, {READ_ONLY} FROM pg_control_checkpoint(), (SELECT {timeline} AS \
              timeline) present"
         ),
+        first_sign: format!("SELECT (extract(epoch FROM least({signs})) * 1000000)::bigint AS number"),
         mark: format!(
             "INSERT INTO {table} AS l (key, version, record, holders, last_token, changed) VALUES ($1, $2, $3, '', 0, \
              clock_timestamp()) ON CONFLICT (key) DO UPDATE SET version = excluded.version, record = excluded.record, \

@@ -37,6 +37,16 @@ pub(crate) struct History {
     pub(crate) was_standby: bool,
 }
 
+impl History {
+    /// Whether the server has taken over from an asynchronous primary since the marker `stored` was written.
+    pub(crate) fn may_lack_leases(&self, stored: Option<Marker>) -> bool {
+        match stored {
+            Some(stored) => self.timeline > stored.timeline && !stored.server.is_synchronous(),
+            None => self.timeline > 1 && self.was_standby,
+        }
+    }
+}
+
 impl Marker {
     /// `None` if the table has no marker.
     pub(crate) fn read(row: &Row) -> Option<Self> {
@@ -52,12 +62,9 @@ impl Marker {
 
     /// The marker for a server that has found the marker `stored`.
     pub(crate) fn next(stored: Option<Self>, history: History) -> Self {
-        let History { server, timeline, promoted_by, was_standby } = history;
-        let may_lack_leases = match stored {
-            Some(stored) => timeline > stored.timeline && !stored.server.is_synchronous(),
-            None => timeline > 1 && was_standby,
-        };
-        let promoted = if may_lack_leases { Some(promoted_by) } else { stored.and_then(|stored| stored.promoted) };
+        let History { server, timeline, promoted_by, .. } = history;
+        let earlier = stored.and_then(|stored| stored.promoted);
+        let promoted = if history.may_lack_leases(stored) { Some(promoted_by) } else { earlier };
         Self { server, timeline, promoted }
     }
 

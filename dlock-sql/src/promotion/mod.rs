@@ -21,6 +21,7 @@ use dlock_core::{Clock, Moment, Result, Ttl};
 use marker::{History, Marker, ServerId};
 use std::sync::Arc;
 use std::time::Duration;
+use watch::LONGEST_PAUSE;
 
 /// The statements for the [`Marker`].
 #[derive(Debug)]
@@ -28,6 +29,8 @@ pub struct PromotionStatements {
     /// Returns one row. Its `version` is the timeline, its `number` a time by which that has begun, and its `token` is
     /// 1 if the server has replayed a log in the last minutes.
     pub history: String,
+    /// Returns one row. Its `number` is the earliest time at which this user can see the server as a primary, if any.
+    pub first_sign: String,
     /// Writes the marker, unless another client has changed it. Arguments: key, version, record, expected version.
     pub mark: String,
 }
@@ -70,11 +73,11 @@ impl<DB: Dialect> LockTable<DB> {
     pub(crate) async fn grant_pause(&self, ttl: Ttl, answer_by: Moment) -> Result<Option<GrantPause>> {
         self.check_server(answer_by).await?;
         let until = self.connections.server.grants_from(ttl);
-        let left = until.since(Clock::system().now());
-        if left.is_zero() {
+        if until <= Clock::system().now() {
             return Ok(None);
         }
-        let reason = format!("{CAUSE}; try again in {} s, and {}", left.as_secs() + 1, remedy());
+        let seconds = ttl.get().min(LONGEST_PAUSE).as_millis().div_ceil(1_000);
+        let reason = format!("{CAUSE}; wait until {seconds} s after the promotion, {}", remedy());
         Ok(Some(GrantPause { until, reason }))
     }
 
@@ -108,8 +111,13 @@ impl<DB: Dialect> LockTable<DB> {
             }
             Err(error) => return Err(self.explain(error, Caller::Store)),
         };
-        let (history, row) = read(&reply).ok_or_else(no_row)?;
+        let (mut history, row) = read(&reply).ok_or_else(no_row)?;
         let stored = Marker::read(row);
+        if history.may_lack_leases(stored)
+            && let Some(sign) = self.first_sign(&sql.first_sign, history.server, answer_by).await
+        {
+            history.promoted_by = history.promoted_by.min(sign);
+        }
         let next = Marker::next(stored, history);
         self.learn(cause, &next, row)?;
         if stored != Some(next) {
@@ -118,17 +126,27 @@ impl<DB: Dialect> LockTable<DB> {
         Ok(())
     }
 
+    /// The last checkpoint may be hours younger than the promotion. This request only shortens a pause, so it may fail.
+    async fn first_sign(&self, sql: &str, server: ServerId, answer_by: Moment) -> Option<i64> {
+        let reply = self.try_briefly(sql, &[], answer_by).await?.ok()?;
+        if reply.server == Some(server) { reply.rows.first()?.number } else { None }
+    }
+
     /// Without this write, the next client comes to the same result by itself. So a row policy, a user who may only
     /// read, or a synchronous standby that is down makes no call fail.
     async fn store_marker(&self, sql: &str, marker: &Marker, expected: Option<i64>, answer_by: Moment) {
         let record = marker.record();
         let args = [Arg::Key(marker::KEY), Arg::Int(Some(marker.server.0)), Arg::Text(&record), Arg::Int(expected)];
-        let clock = Clock::system();
-        let write = self.connections.run(sql, &args, Moment::MAX);
-        let patience = answer_by.since(clock.now()).min(Duration::from_secs(5)) / 5;
-        if let Some(Err(error)) = clock.timeout_at(clock.now() + patience, write).await {
+        if let Some(Err(error)) = self.try_briefly(sql, &args, answer_by).await {
             tracing::debug!(%error, "could not store which server is the primary");
         }
+    }
+
+    /// Runs a statement that the caller can do without. `None` if the reply takes long.
+    async fn try_briefly(&self, sql: &str, args: &[Arg<'_>], answer_by: Moment) -> Option<sqlx::Result<Reply>> {
+        let clock = Clock::system();
+        let patience = answer_by.since(clock.now()).min(Duration::from_secs(5)) / 5;
+        clock.timeout_at(clock.now() + patience, self.connections.run(sql, args, Moment::MAX)).await
     }
 
     /// `row` has the server's time.

@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 /// A lock with a longer TTL waits only this long. Otherwise, a ticket could wait for days.
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+pub(super) const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 /// How often a busy session asks for its server again, which may have gained or lost its synchronous standby.
 const INTERVAL: Duration = Duration::from_secs(1);
 
