@@ -2,8 +2,8 @@
 
 use async_trait::async_trait;
 use dlock_core::backend::record::{
-    Change, ClockReading, GrantPause, Inboxes, Purge, Record, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
-    WithInbox,
+    Change, ClockReading, Failovers, GrantPause, Inboxes, Purge, Record, RecordStore, Snapshot, SwapOutcome,
+    WaiterNotifier, WithInbox,
 };
 use dlock_core::backend::{Capabilities, NoteStore};
 use dlock_core::{Clock, Diagnosis, HolderId, LockKey, Moment, Result, Ttl};
@@ -184,6 +184,10 @@ impl<S: RecordStore> RecordStore for Erased<S> {
 
     async fn grant_pause(&self, ttl: Ttl, answer_by: Moment) -> Result<Option<GrantPause>> {
         self.0.grant_pause(ttl, answer_by).await
+    }
+
+    fn failovers(&self) -> Option<&dyn Failovers> {
+        self.0.failovers()
     }
 
     fn clock_margin(&self) -> Duration {

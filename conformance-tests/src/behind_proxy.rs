@@ -4,7 +4,7 @@ use crate::Proxy;
 use crate::any_store::{AnyRecordStore, AnyVersion};
 use async_trait::async_trait;
 use dlock_core::backend::record::{
-    Change, ClockReading, GrantPause, Inboxes, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome,
+    Change, ClockReading, Failovers, GrantPause, Inboxes, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome,
     WaiterNotifier,
 };
 use dlock_core::backend::{Capabilities, Note, NoteScan, NoteStore, NoteSwap, SkippedTexts};
@@ -115,6 +115,10 @@ impl RecordStore for BehindProxy {
 
     async fn grant_pause(&self, ttl: Ttl, answer_by: Moment) -> Result<Option<GrantPause>> {
         self.store.grant_pause(ttl, answer_by).await
+    }
+
+    fn failovers(&self) -> Option<&dyn Failovers> {
+        self.store.failovers()
     }
 
     fn clock_margin(&self) -> Duration {

@@ -16,7 +16,8 @@ use crate::statements::{Arg, NOTE_MARK, PAGE};
 use async_trait::async_trait;
 use dlock_core::__private::gate::Gates;
 use dlock_core::backend::record::{
-    Change, GrantPause, Inboxes, Purge, Purger, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
+    Change, Failovers, GrantPause, Inboxes, Purge, Purger, RecordBackend, RecordStore, Snapshot, SwapOutcome,
+    WaiterNotifier,
 };
 use dlock_core::backend::{Capabilities, NoteStore, Wake};
 use dlock_core::{Clock, Error, HolderId, LockKey, Moment, Result, Ttl};
@@ -173,6 +174,10 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
 
     async fn grant_pause(&self, ttl: Ttl, answer_by: Moment) -> Result<Option<GrantPause>> {
         self.table.grant_pause(ttl, answer_by).await
+    }
+
+    fn failovers(&self) -> Option<&dyn Failovers> {
+        self.table.connections.server.is_on().then_some(&*self.table)
     }
 
     fn gates(&self) -> Option<&dyn Gates<Version>> {

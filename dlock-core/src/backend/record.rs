@@ -49,7 +49,7 @@
 //! its change, and the next writer applies it.
 
 pub use crate::record::{
-    Change, ClockReading, Connect, Entry, GrantPause, Holder, Inboxes, MAX_POSTS, MAX_QUEUE, Polling, Purge, Purger,
-    Record, RecordBackend, RecordStore, Snapshot, StoreTime, SwapOutcome, Waiter, WaiterNotifier, WithInbox,
+    Change, ClockReading, Connect, Entry, Failovers, GrantPause, Holder, Inboxes, MAX_POSTS, MAX_QUEUE, Polling, Purge,
+    Purger, Record, RecordBackend, RecordStore, Snapshot, StoreTime, SwapOutcome, Waiter, WaiterNotifier, WithInbox,
     retry_throttled,
 };

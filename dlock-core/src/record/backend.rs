@@ -16,6 +16,7 @@ use async_trait::async_trait;
 use futures_core::stream::BoxStream;
 use futures_util::StreamExt;
 use std::fmt;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
@@ -60,7 +61,7 @@ impl<S: RecordStore> RecordBackend<S> {
         }
         let deadline = Deadline::new(self.0.valid_until(holder, sent, ttl));
         self.0.notifier.add_holder(&holder.entry.id, &deadline);
-        Arc::new(RecordLease {
+        let lease = Arc::new(RecordLease {
             updater: self.0.clone(),
             key: request.key().clone(),
             holder: holder.clone(),
@@ -69,8 +70,12 @@ impl<S: RecordStore> RecordBackend<S> {
             deadline,
             op_timeout: request.op_timeout(),
             state: Arc::default(),
+            failovers: AtomicU64::new(0),
+            is_parking: AtomicBool::new(false),
             hold: Mutex::new(Some(UnreleasedLease { gate, _counted: self.0.leases.clone() })),
-        })
+        });
+        self.0.long_leases.add(&lease);
+        lease
     }
 
     fn info(&self, key: &LockKey, mut snapshot: Snapshot<S::Version>) -> Result<LockInfo> {

@@ -16,6 +16,7 @@ use crate::{Deadline, FencingToken, HolderId, Lease, LockKey, Moment, Release, R
 use async_trait::async_trait;
 use std::fmt;
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -35,6 +36,9 @@ pub(super) struct RecordLease<S: RecordStore> {
     pub(super) deadline: Deadline,
     pub(super) op_timeout: Duration,
     pub(super) state: Arc<ReleaseState>,
+    /// The [count](super::Failovers::count) of failovers at the grant, or at the last early renewal.
+    pub(super) failovers: AtomicU64,
+    pub(super) is_parking: AtomicBool,
     /// `None` once the release has begun.
     pub(super) hold: Mutex<Option<UnreleasedLease<S>>>,
 }
@@ -46,6 +50,12 @@ pub(super) struct UnreleasedLease<S: RecordStore> {
 }
 
 impl<S: RecordStore> RecordLease<S> {
+    /// Whether the lease is valid, and neither its release nor its parking has begun.
+    pub(super) fn is_held(&self) -> bool {
+        let is_ending = !self.state.is_held() || self.is_parking.load(Ordering::Relaxed);
+        !is_ending && self.updater.clock.now() < self.deadline.at()
+    }
+
     /// May go on after `answer_by`, but not beyond the deadline.
     fn renewal(&self, answer_by: Moment) -> impl Future<Output = Result<()>> + Send + use<S> {
         let updater = self.updater.clone();
@@ -164,6 +174,7 @@ impl<S: RecordStore> Lease for RecordLease<S> {
     }
 
     async fn park(&self, request: &Request) -> Result<Option<Parked>> {
+        self.is_parking.store(true, Ordering::Relaxed);
         let parked =
             transfer(&self.updater, &self.holder.entry.id, request, self.updater.store.parked_origin()).await?;
         Ok(parked.map(|(holder, _)| Parked::new(holder.entry.id, FencingToken(holder.token))))

@@ -22,6 +22,7 @@
 // - backend.rs, lease.rs: the `LockBackend` and its leases
 // - acquire.rs: `try_acquire`, and the wait in the queue
 // - pause.rs: holds both back while the store may have lost leases
+// - failovers.rs: renews the leases with a long TTL when another server answers
 // - purge.rs: deletes the records of unused locks
 
 mod acquire;
@@ -33,6 +34,7 @@ mod document;
 pub(crate) mod edit;
 mod entrance;
 mod expiry;
+mod failovers;
 pub mod gate;
 mod inbox;
 mod lease;
@@ -55,6 +57,7 @@ pub use backend::RecordBackend;
 pub use connect::Connect;
 pub use document::{Entry, Holder, Record, Waiter};
 pub use expiry::{ExpiryTracker, ExpiryView};
+pub use failovers::Failovers;
 pub use inbox::{Inboxes, MAX_POSTS, WithInbox};
 pub use pause::GrantPause;
 pub use planner::{UpdatePlan, plan_update, time_to_next_read};

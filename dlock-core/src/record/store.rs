@@ -1,6 +1,6 @@
 //! [`RecordStore`]: what a store must do to keep lock records.
 
-use super::{ClockReading, GrantPause, Inboxes, MAX_QUEUE, Record, WaiterNotifier};
+use super::{ClockReading, Failovers, GrantPause, Inboxes, MAX_QUEUE, Record, WaiterNotifier};
 use crate::backend::NoteStore;
 use crate::{Capabilities, Clock, Diagnosis, HolderId, LockKey, Moment, Result, Ttl, Wake};
 use async_trait::async_trait;
@@ -117,6 +117,11 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
     /// Fails if the store does not answer by `answer_by`.
     async fn grant_pause(&self, _ttl: Ttl, _answer_by: Moment) -> Result<Option<GrantPause>> {
         Ok(None)
+    }
+
+    /// Implement this if a failover can lose leases, and the replies show which server has sent them.
+    fn failovers(&self) -> Option<&dyn Failovers> {
+        None
     }
 
     /// Implement this if the store can append to a record atomically. Otherwise, a distant client of a busy key can

@@ -2,6 +2,7 @@
 
 use super::batches::{Batches, Read};
 use super::commit::CachedRecord;
+use super::failovers::LongLeases;
 use super::planner::{age_of_newest_lease, pause_behind_long_hold};
 use super::{ClockReading, ExpiryTracker, ExpiryView, Holder, Record, RecordStore, Snapshot, WaiterNotifier};
 use crate::flow::batcher::Batching;
@@ -21,6 +22,7 @@ pub(super) struct RecordUpdater<S: RecordStore> {
     pub(super) notifier: WaiterNotifier,
     /// Each lease has a clone until its release begins.
     pub(super) leases: Arc<()>,
+    pub(super) long_leases: LongLeases<S>,
     pub(super) batches: Batches<S>,
     expiry: Mutex<ExpiryTracker>,
     /// Recently used records. Most updates start from a cached record, which saves a read (rule E4).
@@ -41,6 +43,7 @@ impl<S: RecordStore> RecordUpdater<S> {
         Self {
             notifier: store.notifier(),
             leases: Arc::default(),
+            long_leases: LongLeases::new(),
             batches: Batches::new(&store),
             expiry: Mutex::new(ExpiryTracker::new(store.clock_margin())),
             cache: Mutex::new(LruCache::unbounded()),

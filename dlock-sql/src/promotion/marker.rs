@@ -14,6 +14,10 @@ impl ServerId {
     pub(crate) fn is_synchronous(self) -> bool {
         self.0 % 2 == 1
     }
+
+    pub(crate) fn is_same_process(self, other: Self) -> bool {
+        self.0 / 2 == other.0 / 2
+    }
 }
 
 /// The row's `version` is the server, and its `record` is the timeline, followed by `promoted` if there is one.

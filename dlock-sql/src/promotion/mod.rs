@@ -15,8 +15,9 @@ use crate::error::{Caller, has_state, is_refused, no_row};
 use crate::lock_table::LockTable;
 use crate::statements::Arg;
 use crate::statements::reply::{Reply, Row};
+use async_trait::async_trait;
 use dlock_core::__private::Risk;
-use dlock_core::backend::record::GrantPause;
+use dlock_core::backend::record::{Failovers, GrantPause};
 use dlock_core::{Clock, Moment, Result, Ttl};
 use marker::{History, Marker, ServerId};
 use std::sync::Arc;
@@ -36,6 +37,9 @@ pub struct PromotionStatements {
 }
 
 const CAUSE: &str = "the database has promoted an asynchronous standby, which may lack locks that are still held";
+
+/// After this time, a holder asks for its server on another connection, because a machine without power closes none.
+const PROBE_HANGS_AFTER: Duration = Duration::from_secs(3);
 
 fn remedy() -> String {
     format!("replicate synchronously to avoid this pause, or accept two holders with {}", Risk::Failover.setting())
@@ -156,6 +160,22 @@ impl<DB: Dialect> LockTable<DB> {
             tracing::warn!("{CAUSE}, so no lock is granted until its TTL, or a minute, has passed; {}", remedy());
         }
         Ok(())
+    }
+}
+
+#[async_trait]
+impl<DB: Dialect> Failovers for LockTable<DB> {
+    fn count(&self) -> u64 {
+        self.connections.server.changes()
+    }
+
+    async fn probe(&self) {
+        let clock = Clock::system();
+        if self.connections.server.is_silent(clock.now()) {
+            // The statement keeps its own time limit, so a slow reply still names the server.
+            let read = self.repeat(&self.sql.read, &[Arg::Key(marker::KEY)], Moment::MAX);
+            clock.timeout_at(clock.now() + PROBE_HANGS_AFTER, read).await;
+        }
     }
 }
 

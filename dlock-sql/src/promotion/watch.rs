@@ -10,11 +10,13 @@ use std::time::Duration;
 pub(super) const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 /// How often a busy session asks for its server again, which may have gained or lost its synchronous standby.
 const INTERVAL: Duration = Duration::from_secs(1);
+/// A holder asks after this time without a reply. That is before the ping of an idle connection, and so replaces it.
+const SILENCE: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(crate) struct ServerWatch(Mutex<State>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct State {
     /// `false` if the client does not ask for its server.
     is_on: bool,
@@ -24,15 +26,17 @@ struct State {
     known: Option<ServerId>,
     /// Another server that has replied since.
     other: Option<ServerId>,
-    ask_at: Moment,
+    /// The last server that has named itself, and when.
+    last: Option<(ServerId, Moment)>,
+    /// How often that was another process than before.
+    changes: u64,
     /// When the client learned of a promotion that may have lost leases, and how old that was then.
     loss: Option<(Moment, Duration)>,
 }
 
 impl ServerWatch {
     pub(crate) fn new() -> Self {
-        let state = State { is_on: false, is_hidden: false, known: None, other: None, ask_at: Moment::MIN, loss: None };
-        Self(Mutex::new(state))
+        Self(Mutex::default())
     }
 
     pub(crate) fn turn_on(&self) {
@@ -57,12 +61,24 @@ impl ServerWatch {
 
     /// Whether a request should ask for its server, although its session has done that before.
     pub(crate) fn is_due(&self, now: Moment) -> bool {
-        now >= locked(&self.0).ask_at
+        locked(&self.0).last.is_none_or(|(_, at)| now >= at + INTERVAL)
+    }
+
+    /// Whether a holder should ask for its server, although it has nothing else to send.
+    pub(crate) fn is_silent(&self, now: Moment) -> bool {
+        locked(&self.0).last.is_none_or(|(_, at)| now >= at + SILENCE)
+    }
+
+    pub(crate) fn changes(&self) -> u64 {
+        locked(&self.0).changes
     }
 
     pub(crate) fn observe(&self, server: ServerId, now: Moment) {
         let mut state = locked(&self.0);
-        state.ask_at = now + INTERVAL;
+        if state.last.is_some_and(|(last, _)| !last.is_same_process(server)) {
+            state.changes += 1;
+        }
+        state.last = Some((server, now));
         if state.known != Some(server) {
             state.other = Some(server);
         }

@@ -3,7 +3,7 @@
 use super::{Flaw, POLL_INTERVAL, Row, Store, Table, micros, unix_micros};
 use async_trait::async_trait;
 use dlock_core::backend::record::{
-    Change, ClockReading, GrantPause, Record, RecordStore, Snapshot, StoreTime, SwapOutcome, WaiterNotifier,
+    Change, ClockReading, Failovers, GrantPause, Record, RecordStore, Snapshot, StoreTime, SwapOutcome, WaiterNotifier,
 };
 use dlock_core::backend::{Capabilities, NoteStore, TokenSurvives};
 use dlock_core::memory::Memory;
@@ -48,6 +48,10 @@ impl RecordStore for Store {
 
     async fn grant_pause(&self, _: Ttl, _: Moment) -> Result<Option<GrantPause>> {
         Ok(None)
+    }
+
+    fn failovers(&self) -> Option<&dyn Failovers> {
+        None
     }
 
     fn clock_margin(&self) -> Duration {
