@@ -5,9 +5,12 @@ use super::busy_keys::Connect;
 use super::remote::{Route, Site};
 use crate::memory::Memory;
 use crate::record::{
-    Change, ClockReading, Inboxes, Record, RecordBackend, RecordStore, Snapshot, StoreTime, SwapOutcome, WithInbox,
+    Change, ClockReading, GrantPause, Inboxes, Record, RecordBackend, RecordStore, Snapshot, StoreTime, SwapOutcome,
+    WithInbox,
 };
-use crate::{Capabilities, Clock, Error, ErrorKind, HolderId, LockKey, Locks, Moment, Result, Wake, locked};
+use crate::{
+    Capabilities, Clock, Effect, Error, ErrorKind, HolderId, LockKey, Locks, Moment, Result, Ttl, Wake, locked,
+};
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
 use futures_util::StreamExt;
@@ -31,6 +34,20 @@ pub(super) enum Poster {
     Old,
 }
 
+/// What happens to one client.
+#[derive(Debug, Default)]
+pub(super) struct Faults {
+    /// The next write fails before it reaches the store.
+    pub(super) resets_connection: bool,
+    /// The reply to the next successful write begins a pause of the grants. The client then loses every race, until it
+    /// sends a post, which gets no reply.
+    pub(super) fails_over: bool,
+    paused_until: Option<Moment>,
+    loses_races: bool,
+    /// That post, which has not reached the store yet.
+    late_post: Option<(LockKey, String)>,
+}
+
 /// Clones refer to the same table.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ItemTable(Arc<Mutex<Items>>);
@@ -45,12 +62,20 @@ struct Items {
 
 impl ItemTable {
     pub(super) fn connect(&self, site: &Site, poster: Poster) -> Connect {
-        let (table, clock) = (self.clone(), site.clock.clone());
-        Arc::new(move |route: &Route| {
-            let client =
-                ItemClient { table: table.clone(), clock: clock.clone(), round_trip: route.round_trip, poster };
-            Locks::new(RecordBackend::with_store(client)).unwrap()
-        })
+        let (table, site) = (self.clone(), site.clone());
+        Arc::new(move |route: &Route| table.client(&site, poster, route.round_trip).0)
+    }
+
+    pub(super) fn client(&self, site: &Site, poster: Poster, round_trip: Duration) -> (Locks, Arc<Mutex<Faults>>) {
+        let faults = Arc::<Mutex<Faults>>::default();
+        let client =
+            ItemClient { table: self.clone(), clock: site.clock.clone(), round_trip, poster, faults: faults.clone() };
+        (Locks::new(RecordBackend::with_store(client)).unwrap(), faults)
+    }
+
+    pub(super) fn deliver_late_post(&self, faults: &Mutex<Faults>) {
+        let (key, text) = locked(faults).late_post.take().expect("the client has sent a post");
+        locked(&self.0).rows.get_mut(&key).unwrap().0.inbox.push(text);
     }
 
     pub(super) fn write_units(&self) -> usize {
@@ -76,6 +101,11 @@ struct ItemClient {
     clock: Clock,
     round_trip: Duration,
     poster: Poster,
+    faults: Arc<Mutex<Faults>>,
+}
+
+fn no_reply() -> Error {
+    Error::new(ErrorKind::Unavailable, "the connection was reset").with_effect(Effect::Unknown)
 }
 
 impl ItemClient {
@@ -96,13 +126,25 @@ impl ItemClient {
     }
 
     async fn write(&self, change: &Change<Version>, kept: Option<&str>) -> Result<SwapOutcome<Version>> {
+        if std::mem::take(&mut locked(&self.faults).resets_connection) {
+            return Err(no_reply());
+        }
         let swap = |items: &mut Items| {
+            let mut faults = locked(&self.faults);
+            if faults.loses_races {
+                items.last_version += 1;
+                items.rows.get_mut(&change.key).unwrap().0 = Version::written(items.last_version, None);
+            }
             let is_expected = items.rows.get(&change.key).map(|(version, _)| version) == change.expected.as_ref();
             if is_expected {
                 items.last_version += 1;
                 items
                     .rows
                     .insert(change.key.clone(), (Version::written(items.last_version, kept), change.next.clone()));
+            }
+            if is_expected && std::mem::take(&mut faults.fails_over) {
+                faults.paused_until = Some(self.clock.now() + Duration::from_secs(8));
+                faults.loses_races = true;
             }
             items.charge(&change.key);
             is_expected
@@ -138,6 +180,15 @@ impl RecordStore for ItemClient {
         (self.poster != Poster::Old).then_some(self)
     }
 
+    fn may_pause_grants(&self) -> bool {
+        locked(&self.faults).paused_until.is_some()
+    }
+
+    async fn grant_pause(&self, _: Ttl, _: Moment) -> Result<Option<GrantPause>> {
+        let until = locked(&self.faults).paused_until.filter(|until| self.clock.now() < *until);
+        Ok(until.map(|until| GrantPause { until, reason: "the store has failed over".to_owned() }))
+    }
+
     async fn read(&self, key: &LockKey, _: Moment) -> Result<Snapshot<Version>> {
         Ok(self.send(key, |_| ()).await.1)
     }
@@ -166,6 +217,10 @@ impl Inboxes<Version> for ItemClient {
         if self.poster == Poster::LacksRight {
             self.clock.sleep(self.round_trip).await;
             return Err(Error::new(ErrorKind::Unauthorized, "this user may not post"));
+        }
+        if std::mem::take(&mut locked(&self.faults).loses_races) {
+            locked(&self.faults).late_post = Some((key.clone(), text.to_owned()));
+            return Err(no_reply());
         }
         let post = |items: &mut Items| {
             let is_posted = items.rows.get_mut(key).map(|(version, _)| version.inbox.push(text.to_owned())).is_some();

@@ -4,7 +4,7 @@ use super::busy_keys::{Crowd, LockOf, Refused, permit, reader, writer};
 use super::inboxes::{ItemTable, Poster};
 use super::remote::{Route, Site};
 use super::{SECOND, events, millis, simulate};
-use crate::{ErrorKind, Locks};
+use crate::{ErrorKind, Locks, locked};
 use std::time::Duration;
 
 /// Four near replicas, which make 40 calls a second.
@@ -60,6 +60,37 @@ fn distant_holder_keeps_its_permit_for_two_minutes() {
         })
     };
     assert!(keeps(Poster::Posts) && !keeps(Poster::Old));
+}
+
+#[test]
+fn reset_connection_costs_a_distant_client_no_call_and_no_permit() {
+    simulate(0, |site| async move {
+        let table = ItemTable::default();
+        let (locks, faults) = table.client(&site, Poster::Posts, millis(70));
+        let guard = permit(&locks).ttl(5 * SECOND).acquire().await.unwrap();
+        Crowd { calls_per_second: 100, ..near(&site, &table, Poster::Posts, permit) }.start(&site).await;
+        for call in 0..30 {
+            locked(&faults).resets_connection |= call % 10 == 3;
+            let ran = permit(&locks).wait_at_most(2 * SECOND).run(async |_| ()).await;
+            assert!(ran.is_ok() && guard.is_valid(), "call {call}: {ran:?}");
+        }
+        assert!(!locked(&faults).resets_connection);
+    });
+}
+
+#[test]
+fn late_release_of_a_grant_in_a_pause_frees_no_later_lock() {
+    simulate(0, |site| async move {
+        let table = ItemTable::default();
+        let (locks, faults) = table.client(&site, Poster::Posts, millis(70));
+        locked(&faults).fails_over = true;
+        let first = writer(&locks).acquire().await.unwrap();
+        table.deliver_late_post(&faults);
+        let rival = distant(&site, &table, Poster::Posts, 5);
+        let second = writer(&rival).wait_at_most(2 * SECOND).acquire().await;
+        let overlap = first.valid_until().since(site.clock.now());
+        assert!(first.is_valid() && second.is_err(), "two clients hold the lock for {overlap:?}");
+    });
 }
 
 #[test]
