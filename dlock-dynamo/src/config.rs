@@ -30,6 +30,11 @@ pub(crate) const POLLING: Polling = Polling {
 };
 
 impl Settings {
+    /// The key for one of dlock's own items. A policy may allow only the keys below the client's prefix.
+    pub(crate) fn below_prefix(&self, name: &str) -> String {
+        self.prefix.as_ref().map_or_else(|| name.to_owned(), |prefix| format!("{prefix}/{name}"))
+    }
+
     pub(crate) fn new(url: &StoreUrl) -> Result<Self> {
         Purger::after_of(url)?;
         let table = table_of(url)?;

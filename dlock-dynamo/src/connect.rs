@@ -153,7 +153,7 @@ impl DynamoStore {
         if !Risk::Regions.accepted_by(url)? {
             return Ok(done);
         }
-        store.store_region().await?;
+        store.store_region(store.default_answer_by()).await?;
         Ok(format!("{done}, whose locks are now in the region {}", store.region()))
     }
 

@@ -54,8 +54,7 @@ impl Inboxes<Version> for DynamoStore {
 impl DynamoStore {
     /// Posts to a key that has no item, which changes nothing.
     pub(crate) async fn diagnose_posts(&self, diagnosis: &mut Diagnosis) -> Result<()> {
-        let prefix = self.inner.settings.prefix.as_deref().unwrap_or_default();
-        let key = LockKey::new(format!("{prefix}dlock-doctor/{:016x}", random_id()))?;
+        let key = LockKey::new(self.inner.settings.below_prefix(&format!("dlock-doctor/{:016x}", random_id())))?;
         match self.post(&key, "{}", self.default_answer_by()).await {
             Ok(_) => diagnosis.ok(TOPIC, "with dynamodb:UpdateItem, distant clients get their turns"),
             Err(error) if error.kind() == ErrorKind::Unauthorized => diagnosis.warn(TOPIC, LACKS_RIGHT),

@@ -38,17 +38,17 @@ impl RegionCheck {
 /// Whether several regions of a table could grant the same lock.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Replication {
-    Safe,
+    /// The table is not global.
+    None,
+    Strong,
     Eventual,
     /// The user lacks `dynamodb:DescribeTable`.
     Unknown,
 }
 
-/// No lock or note has a control character in its name, and listings of locks skip the items of notes. A policy may
-/// allow only keys with the client's prefix.
+/// No lock or note has a control character in its name, and listings of locks skip the items of notes.
 pub(crate) fn region_key(settings: &Settings) -> String {
-    let folder = settings.prefix.as_ref().map(|prefix| format!("{prefix}/")).unwrap_or_default();
-    format!("{folder}\u{1}{NOTE_MARK}")
+    settings.below_prefix(&format!("\u{1}{NOTE_MARK}"))
 }
 
 impl DynamoStore {
@@ -112,11 +112,11 @@ impl DynamoStore {
     }
 
     /// Makes this client's region the table's, whichever it had before.
-    pub(crate) async fn store_region(&self) -> Result<()> {
+    pub(crate) async fn store_region(&self, answer_by: Moment) -> Result<()> {
         let table = &self.inner.settings.table;
         let put = self.inner.client.put_item().table_name(table).set_item(Some(self.region_item()));
         let send = |timing| put.clone().customize().interceptor(timing).send();
-        self.inner.requester.repeat(self.default_answer_by(), table, send).await?.into_output(table).map(drop)
+        self.inner.requester.repeat(answer_by, table, send).await?.into_output(table).map(drop)
     }
 
     pub(crate) async fn diagnose_region(&self) -> Result<Diagnosis> {
@@ -128,7 +128,9 @@ impl DynamoStore {
             return Ok(diagnosis);
         }
         match self.replication(self.default_answer_by()).await? {
-            Replication::Safe => diagnosis.ok(REGION, "the table has one region, or is strongly consistent"),
+            Replication::None | Replication::Strong => {
+                diagnosis.ok(REGION, "the table has one region, or is strongly consistent")
+            }
             Replication::Eventual => diagnosis.warn(
                 REGION,
                 format!("with {risk}, two regions of this global table can grant the same lock; remove that setting"),
@@ -155,7 +157,13 @@ impl DynamoStore {
             return Ok(None);
         }
         let permission = match self.replication(answer_by).await? {
-            Replication::Safe => return Ok(None),
+            Replication::None => {
+                // The item has come with a backup, and would refuse every client once the table gets a replica. After a
+                // failure, the next check tries again.
+                let _ = self.store_region(answer_by).await;
+                return Ok(None);
+            }
+            Replication::Strong => return Ok(None),
             Replication::Eventual => "",
             Replication::Unknown => {
                 ", or allow dynamodb:DescribeTable if the table is strongly consistent or is not global"
@@ -163,8 +171,8 @@ impl DynamoStore {
         };
         Ok(Some(format!(
             "the locks of the table {:?} are in the region {stored}, so a client in {own} could take a lock that is \
-             held there; use region={stored}{permission}; to change the region, stop all clients, and run `dlock \
-             init` once with region={own}&{}",
+             held there; use region={stored}{permission}; if the table was restored in {own}, or to change the region, \
+             stop all clients, and run `dlock init` once with this client's prefix and region={own}&{}",
             self.inner.settings.table,
             Risk::Regions.setting()
         )))
@@ -182,7 +190,11 @@ impl DynamoStore {
         let Some(table) = table else { return Ok(Replication::Unknown) };
         let is_global = !table.replicas().is_empty() || table.global_table_version().is_some();
         let is_strong = table.multi_region_consistency() == Some(&MultiRegionConsistency::Strong);
-        Ok(if is_global && !is_strong { Replication::Eventual } else { Replication::Safe })
+        Ok(match (is_global, is_strong) {
+            (_, true) => Replication::Strong,
+            (true, false) => Replication::Eventual,
+            (false, false) => Replication::None,
+        })
     }
 }
 

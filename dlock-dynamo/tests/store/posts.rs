@@ -52,3 +52,16 @@ async fn user_without_the_permission_competes_and_posts_only_once() {
     assert_eq!(proxy.take_log().iter().filter(|request| request.operation == "UpdateItem").count(), 1);
     assert_eq!(severity_of_posts(&locks).await, Severity::Warning);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_stays_within_the_keys_of_its_prefix() {
+    let server = DynamoServer::start();
+    let proxy = Proxy::start(server.port());
+    let url = format!("{}&{PATIENT}&create=true&prefix=billing", proxy.url());
+    let locks = Registry::new().with(dlock_dynamo::driver()).connect(&url).await.unwrap();
+    proxy.act(|request| {
+        let is_denied = request.operation.ends_with("Item") && !request.body.contains(r#""S":"billing/"#);
+        if is_denied { Action::Refuse(400, "AccessDeniedException") } else { Action::Pass }
+    });
+    assert_eq!(severity_of_posts(&locks).await, Severity::Ok);
+}

@@ -93,12 +93,31 @@ async fn second_region_is_accepted_where_it_does_no_harm_or_the_user_allows_it()
     let observer = connect(america.url("").read_only()).await.unwrap();
     assert!(observer.list("").try_collect::<Vec<_>>().await.unwrap().is_empty());
     for (description, parameters) in
-        [(STRONG, ""), (REGIONAL, ""), (EVENTUAL, "&allow_two_holders=regions"), (EVENTUAL, "&prefix=america")]
+        [(STRONG, ""), (EVENTUAL, "&allow_two_holders=regions"), (EVENTUAL, "&prefix=america")]
     {
         america.describe_as(description);
         america.connect(parameters).await.unwrap().lock("k").run(async |_| ()).await.unwrap();
     }
     assert_eq!(america.connect("").await.unwrap_err().kind(), ErrorKind::InvalidConfig, "the region has not changed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn table_that_is_restored_into_another_region_belongs_to_that_region() {
+    let [europe, america] = Region::both().await;
+    europe.connect("&prefix=shop").await.unwrap();
+    europe.replicate_to(&america).await;
+    let message = america.connect("&prefix=shop").await.unwrap_err().to_string();
+    assert!(
+        message.contains("restored") && message.contains("`dlock init`") && message.contains("prefix"),
+        "{message}"
+    );
+    for description in [REGIONAL, EVENTUAL, DENIED] {
+        america.describe_as(description);
+        america.connect("&prefix=shop").await.unwrap().lock("k").run(async |_| ()).await.unwrap();
+    }
+    america.replicate_to(&europe).await;
+    europe.describe_as(EVENTUAL);
+    assert!(europe.connect("&prefix=shop").await.unwrap_err().to_string().contains("region=us-east-1"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
