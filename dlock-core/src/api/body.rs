@@ -1,5 +1,6 @@
 //! Runs a body under a lock, and decides what its caller gets.
 
+use crate::client::lingering::Unfinished;
 use crate::{Error, ErrorKind, Held, Lock, LockGuard, LostCause, Result};
 use futures_util::FutureExt;
 use std::panic::{AssertUnwindSafe, resume_unwind};
@@ -23,20 +24,41 @@ impl Handles for Held {
     }
 }
 
-/// The handles of a body. If the body is dropped before its end, the threads and tasks that it has started go on. So
+/// The handles of a body. If the body is dropped, fails or panics, the threads and tasks that it has started go on. So
 /// the release then waits until they have dropped these handles (rule K9).
 struct Loan<H: Handles> {
     held: H,
     handles: TaskTracker,
-    has_body_ended: bool,
+    /// How the body has ended if this value is dropped now. `None` after a success.
+    end: Option<Unfinished>,
 }
 
 impl<H: Handles> Drop for Loan<H> {
     fn drop(&mut self) {
-        if !self.has_body_ended && !self.handles.is_empty() {
-            self.held.each().for_each(|held| held.keep_for(&self.handles));
+        if let Some(end) = self.end
+            && !self.handles.is_empty()
+        {
+            self.held.each().for_each(|held| held.keep_for(&self.handles, end));
         }
     }
+}
+
+/// Says whether the output of a body is a failure.
+pub(crate) type HasFailed<T> = fn(&T) -> bool;
+
+/// The [`HasFailed`] of plain `run`, for which each return is a success.
+pub(crate) fn never<T>(_: &T) -> bool {
+    false
+}
+
+/// Runs a blocking `body`. Call this before the release.
+pub(crate) fn on_this_thread<H: Handles, T>(body: impl FnOnce(H) -> T, held: H, has_failed: HasFailed<T>) -> T {
+    let mut loan = Loan { held, handles: TaskTracker::new(), end: Some(Unfinished::Failed) };
+    let output = body(loan.held.lend(&loan.handles));
+    if !has_failed(&output) {
+        loan.end = None;
+    }
+    output
 }
 
 /// Runs `body` until it ends or the lock is lost. Catches a panic, which could end the runtime before a release in the
@@ -46,15 +68,20 @@ pub(crate) async fn until_lost<H: Handles, Fut: Future>(
     lost: impl Future<Output = LostCause>,
     body: impl FnOnce(H) -> Fut,
     held: H,
+    has_failed: HasFailed<Fut::Output>,
 ) -> Result<std::thread::Result<Fut::Output>, LostCause> {
-    let mut loan = Loan { held, handles: TaskTracker::new(), has_body_ended: false };
+    let mut loan = Loan { held, handles: TaskTracker::new(), end: Some(Unfinished::Dropped) };
     let lent = loan.held.lend(&loan.handles);
     let ended = tokio::select! {
         biased;
         cause = lost => Err(cause),
         output = AssertUnwindSafe(async move { body(lent).await }).catch_unwind() => Ok(output),
     };
-    loan.has_body_ended = ended.is_ok();
+    loan.end = match &ended {
+        Ok(Ok(output)) if !has_failed(output) => None,
+        Ok(_) => Some(Unfinished::Failed),
+        Err(_) => Some(Unfinished::Dropped),
+    };
     ended
 }
 
@@ -140,7 +167,16 @@ impl LockGuard {
     /// [`LeaseLost`](ErrorKind::LeaseLost) if `body` was dropped before its end, because the lock was lost.
     #[allow(clippy::future_not_send, reason = "it is `Send` if the body is")]
     pub async fn run<Fut: Future>(self, body: impl FnOnce(Held) -> Fut) -> Result<Finished<Fut::Output>> {
-        match until_lost(self.lost(), body, self.held()).await {
+        self.run_body(body, never).await
+    }
+
+    #[allow(clippy::future_not_send, reason = "it is `Send` if the body is")]
+    async fn run_body<Fut: Future>(
+        self,
+        body: impl FnOnce(Held) -> Fut,
+        has_failed: HasFailed<Fut::Output>,
+    ) -> Result<Finished<Fut::Output>> {
+        match until_lost(self.lost(), body, self.held(), has_failed).await {
             Ok(output) => Ok(Finished::caught(output, self.release().await)),
             Err(cause) => Err(end_after_loss(self.loss(cause), self.release()).await),
         }
@@ -152,7 +188,9 @@ impl LockGuard {
         Fut: Future<Output = Result<T, E>>,
         E: From<Error>,
     {
-        self.run(async |held| Fallible(vec![held.clone()]).judge(body(held).await)).await?.flatten()
+        self.run_body(async |held| Fallible(vec![held.clone()]).judge(body(held).await), Result::is_err)
+            .await?
+            .flatten()
     }
 }
 
@@ -175,6 +213,28 @@ impl Lock {
     /// # assert_eq!(total(&dlock_core::Locks::new(dlock_core::memory::Memory::new())?).await?, 8);
     /// # Ok(())
     /// # }
+    /// ```
+    ///
+    /// A thread or a task that `body` has started goes on after `body` has failed, panicked or been cancelled, so give
+    /// that work `held`. In these cases, `held` turns invalid immediately. But nobody else gets the lock until `held`
+    /// and its clones are dropped, or until the lease ends, which is no longer renewed. That includes a clone in shared
+    /// state or in the error. A success releases the lock at once.
+    ///
+    /// ```
+    /// # use dlock_core as dlocks;
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
+    /// fn render(held: dlocks::Held) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    ///     for page in 0..10 {
+    ///         held.check()?;
+    ///         render_page(page);
+    ///     }
+    ///     Ok(())
+    /// }
+    /// locks.lock("invoices/42").run_fallible(async |held| tokio::task::spawn_blocking(|| render(held)).await?).await
+    /// # }
+    /// # fn render_page(_: u32) {}
     /// ```
     ///
     /// # Cancel safety

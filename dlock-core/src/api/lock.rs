@@ -338,27 +338,9 @@ impl Lock {
     /// # async fn add_up(_: dlock_core::FencingToken) -> u32 { 7 }
     /// ```
     ///
-    /// Dropping `body` does not stop a thread or a task that it has started, so give that work `held`. If the call is
-    /// cancelled, as when an HTTP client disconnects, `held` turns invalid immediately. But nobody else gets the lock
-    /// until the work has dropped `held` and its clones, or until the lease ends, which is no longer renewed.
-    ///
-    /// ```
-    /// # use dlock_core as dlocks;
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
-    /// fn render(held: dlocks::Held) -> dlocks::Result<()> {
-    ///     for page in 0..10 {
-    ///         held.check()?;
-    ///         render_page(page);
-    ///     }
-    ///     Ok(())
-    /// }
-    /// locks.lock("invoices/42").run(|held| tokio::task::spawn_blocking(|| render(held))).await???;
-    /// # Ok(())
-    /// # }
-    /// # fn render_page(_: u32) {}
-    /// ```
+    /// If `body` is cancelled or panics, the lock stays for the threads and tasks that have its `held`. Any return
+    /// releases the lock at once, even that of an error. So if `body` starts such work, use
+    /// [`run_fallible`](Lock::run_fallible).
     ///
     /// # Cancel safety
     /// If the future is dropped, `body` is dropped as well. The lock is released in the

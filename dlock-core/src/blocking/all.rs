@@ -1,6 +1,7 @@
 //! Several locks at once, without an async runtime.
 
 use super::{Locks, block_on, log_dropped, wait_until_lost};
+use crate::api::body::{never, on_this_thread};
 use crate::client::runtime::ClientRuntime;
 use crate::{AllHeld, Error, Finished, IntoLock, LostCause, Result};
 use std::ops::Deref;
@@ -147,11 +148,12 @@ impl AllGuard {
 
     /// Runs `body`, and releases the locks. The caller gets the output even if a lock was lost.
     pub fn run<T>(self, body: impl FnOnce(AllHeld) -> T) -> Finished<T> {
-        Finished::new(body(self.held()), self.release())
+        Finished::new(on_this_thread(body, self.held(), never), self.release())
     }
 
     fn run_fallible<T, E: From<Error>>(self, body: impl FnOnce(AllHeld) -> Result<T, E>) -> Result<T, E> {
-        self.run(|held| held.fallible().judge(body(held))).flatten()
+        let output = self.fallible().judge(on_this_thread(body, self.held(), Result::is_err));
+        Finished::new(output, self.release()).flatten()
     }
 }
 

@@ -1,6 +1,7 @@
 //! Elections without an async runtime.
 
 use super::{Items, LockGuard, Locks, block_on};
+use crate::api::body::{never, on_this_thread};
 use crate::api::spans;
 use crate::client::runtime::ClientRuntime;
 use crate::patterns::election::{Term, log_resignation};
@@ -87,7 +88,8 @@ impl Election {
         loop {
             let term = self.campaign(&address)?;
             let span = spans::term(&term);
-            let output = catch_unwind(AssertUnwindSafe(|| span.in_scope(|| body(term.held()))));
+            let output =
+                catch_unwind(AssertUnwindSafe(|| span.in_scope(|| on_this_thread(&mut body, term.held(), never))));
             spans::end_work(span, &term, output.is_err());
             let output = output.unwrap_or_else(|panic| resume_unwind(panic));
             if term.is_valid() {

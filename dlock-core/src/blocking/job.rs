@@ -1,6 +1,7 @@
 //! Jobs without an async runtime.
 
 use super::{Items, Locks, block_on, log_dropped};
+use crate::api::body::on_this_thread;
 use crate::api::spans;
 use crate::client::runtime::ClientRuntime;
 use crate::jobs::internal::spawn_uninterrupted;
@@ -95,7 +96,8 @@ impl Job {
             Err(skipped) => return Ok(skipped),
         };
         let span = spans::job(&guard);
-        let output = catch_unwind(AssertUnwindSafe(|| span.in_scope(|| body(guard.held()))));
+        let output =
+            catch_unwind(AssertUnwindSafe(|| span.in_scope(|| on_this_thread(body, guard.held(), Result::is_err))));
         let kept = guard.check();
         let (state, detail) = verdict(&output);
         spans::end_work(span, &guard, state == RunState::Failed);

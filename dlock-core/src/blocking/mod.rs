@@ -30,6 +30,7 @@ pub use election::{Changes, Election, Leadership};
 pub use job::{Job, JobGuard, SpawnedJob};
 pub use scope::{Scope, ScopedGuard};
 
+use crate::api::body::{Fallible, never, on_this_thread};
 use crate::client::runtime::{ClientRuntime, runtime_is_gone};
 use crate::{
     Capabilities, Config, Error, Finished, Held, HolderId, IntoLock, LockBackend, LockInfo, LostCause, Registry, Result,
@@ -347,11 +348,12 @@ impl LockGuard {
 
     /// Runs `body`, and releases the lock. The caller gets the output even if the lock was lost.
     pub fn run<T>(self, body: impl FnOnce(Held) -> T) -> Finished<T> {
-        Finished::new(body(self.held()), self.release())
+        Finished::new(on_this_thread(body, self.held(), never), self.release())
     }
 
     fn run_fallible<T, E: From<Error>>(self, body: impl FnOnce(Held) -> Result<T, E>) -> Result<T, E> {
-        self.run(|held| crate::api::body::Fallible(vec![held.clone()]).judge(body(held))).flatten()
+        let output = Fallible(vec![self.held()]).judge(on_this_thread(body, self.held(), Result::is_err));
+        Finished::new(output, self.release()).flatten()
     }
 }
 

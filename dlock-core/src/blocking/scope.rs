@@ -1,6 +1,7 @@
 //! Scopes without an async runtime.
 
 use super::{Locks, block_on, log_dropped};
+use crate::api::body::{never, on_this_thread};
 use crate::{Deadlock, Error, Finished, Held, IntoLock, Result};
 use std::ops::Deref;
 
@@ -51,7 +52,7 @@ impl Scope {
     /// The same errors as [`crate::Scope::run`].
     pub fn run<T>(&self, lock: impl IntoLock, body: impl FnOnce(Held) -> T) -> Result<T> {
         let guard = self.acquire(lock)?;
-        Finished::new(body(guard.held()), guard.release()).unless_lost()
+        Finished::new(on_this_thread(body, guard.held(), never), guard.release()).unless_lost()
     }
 
     /// Like [`run`](Self::run), for a body that can fail.
@@ -66,7 +67,7 @@ impl Scope {
         let guard = block_on(self.locks.runtime(), self.scope.acquire(lock.into_lock(&self.locks)))?;
         let fallible = guard.fallible();
         let guard = ScopedGuard::new(guard);
-        Finished::new(fallible.judge(body(guard.held())), guard.release()).flatten()
+        Finished::new(fallible.judge(on_this_thread(body, guard.held(), Result::is_err)), guard.release()).flatten()
     }
 }
 

@@ -1,7 +1,8 @@
 //! Keeps the lease of a hold whose guard is gone, while work under that lock may still be running (rule K9).
 //!
-//! Dropping a future does not stop the thread that it awaits. So the hold ends at once, which tells that thread to
-//! stop, but the release waits for the thread. The client does not renew such a lease, so the wait ends with it.
+//! A body that is dropped, fails or panics does not stop the thread that it has started. So the hold ends at once,
+//! which tells that thread to stop, but the release waits for the thread. The client does not renew such a lease, so
+//! the wait ends with it.
 
 use super::claim::{HoldRef, end_hold};
 use super::hold::Hold;
@@ -14,14 +15,41 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+/// Work that checks its handle has usually ended by this time. A handle in shared state blocks the lock until the lease
+/// ends, and an operator should not have to wait that long for the reason.
+const WARN_AFTER: Duration = Duration::from_secs(3);
+
+/// How a body has ended without a success.
+#[derive(Clone, Copy, Debug)]
+pub enum Unfinished {
+    /// It was cancelled, or has lost its lock.
+    Dropped,
+    /// It has returned an error, or has panicked.
+    Failed,
+}
+
+impl Unfinished {
+    /// How long a release waits for the body's work. After that, it goes on in the background.
+    fn patience(self) -> Duration {
+        match self {
+            Self::Dropped => Duration::from_secs(1),
+            // The error is often a timeout, whose caller has no time left. The tasks that the body has aborted need
+            // only a moment to drop their handles.
+            Self::Failed => Duration::from_millis(50),
+        }
+    }
+}
+
 /// What may still be running under a hold after its guard has ended.
 #[derive(Debug, Default)]
 pub(crate) struct LooseWork(Mutex<LooseState>);
 
 #[derive(Debug, Default)]
 struct LooseState {
-    /// For each body that was dropped before its end: the handle that it has got, and the clones of that handle.
+    /// For each unfinished body: the handle that it has got, and the clones of that handle.
     loans: Vec<TaskTracker>,
+    /// The longest [`Unfinished::patience`] of these bodies.
+    patience: Duration,
     /// Set if the end of a runtime has dropped the guard. It counts all handles of the hold.
     orphaned: Option<Weak<HoldRef>>,
     /// Set while the hold lingers, and fires after its release.
@@ -29,11 +57,12 @@ struct LooseState {
 }
 
 impl LooseWork {
-    pub(crate) fn add_loan(&self, handles: TaskTracker) {
+    pub(crate) fn add_loan(&self, handles: TaskTracker, end: Unfinished) {
         handles.close();
-        let loans = &mut locked(&self.0).loans;
-        loans.retain(|loan| !loan.is_empty());
-        loans.push(handles);
+        let mut state = locked(&self.0);
+        state.loans.retain(|loan| !loan.is_empty());
+        state.loans.push(handles);
+        state.patience = state.patience.max(end.patience());
     }
 
     fn open_loan(&self) -> Option<TaskTracker> {
@@ -110,11 +139,16 @@ impl Lingering {
         let released = state.released.get_or_insert_default().clone();
         drop(state);
         if is_first {
-            let release = release_after_work(queue.clone(), hold.clone(), stop_by, released.clone());
+            let warn_at = queue.store.clock.now() + WARN_AFTER;
+            let release = release_after_work(queue.clone(), hold.clone(), warn_at, stop_by, released.clone());
             queue.store.runtime().spawn(queue.store.lingering.track_future(release));
             queue.store.runtime().share_newest_task();
         }
         Some(Self { lost, hold: hold.clone(), released, clock: stall_clock(&queue.store.clock) })
+    }
+
+    pub(crate) fn patience(&self) -> Duration {
+        locked(&self.hold.work.0).patience
     }
 
     /// Waits for the release, but no longer than `limit`. Work that watches its handle ends in a moment.
@@ -129,15 +163,31 @@ impl Lingering {
     }
 }
 
-async fn release_after_work(queue: Arc<LocalQueue>, hold: Arc<Hold>, stop_by: Moment, released: CancellationToken) {
+async fn release_after_work(
+    queue: Arc<LocalQueue>,
+    hold: Arc<Hold>,
+    warn_at: Moment,
+    stop_by: Moment,
+    released: CancellationToken,
+) {
     let store = &queue.store;
     let _released = released.clone().drop_guard();
-    released.run_until_cancelled(store.clock.timeout_at(stop_by, hold.work.ended())).await;
+    let wait_until = |moment| released.run_until_cancelled(store.clock.timeout_at(moment, hold.work.ended()));
+    if warn_at < stop_by && wait_until(warn_at).await == Some(None) && hold.work.has_loans() {
+        tracing::warn!(
+            key = %queue.settings.key,
+            token = %hold.token,
+            at_most = ?stop_by.since(store.clock.now()),
+            "others must wait for the lock, because cancelled or failed work is still running, or has stored its `Held`"
+        );
+    }
+    wait_until(stop_by).await;
     if hold.work.has_loans() {
         tracing::warn!(
             key = %queue.settings.key,
             token = %hold.token,
-            "the lease has ended, although cancelled work still has its `Held`; that work should check it, and drop it"
+            "the lease has ended, although cancelled or failed work still has its `Held`; \
+             that work should check it, and drop it"
         );
     }
     if let (_, Some(ending)) = end_hold(&queue, &hold, None)

@@ -18,7 +18,7 @@
 //! | module | job |
 //! |---|---|
 //! | `claim` | owns a task's hold, and gives it back to its queue |
-//! | `lingering` | keeps a lease while cancelled work may still run under it |
+//! | `lingering` | keeps a lease while cancelled or failed work may still run under it |
 //! | `ending` | releases or parks a lease whose hold is over |
 //! | `cleanups` | lists the unfinished releases and withdrawals, which `try_acquire` waits for |
 //! | `leaving` | waits for them before a call reports that its wait is over |
@@ -316,14 +316,14 @@ impl Client {
     }
 }
 
-/// Waits `op_timeout` for the cancelled work under these locks. Returns whether some of it goes on, and keeps its lock.
+/// Waits `op_timeout` for the loose work under these locks. Returns whether some of it goes on, and keeps its lock.
 async fn wait_for_work(store: &Store, mut locks: Vec<(LockKey, Lingering)>) -> bool {
     if store.runtime().check().is_ok() {
         join_all(locks.iter().map(|(_, lock)| lock.wait(store.settings.op_timeout))).await;
     }
     locks.retain(|(_, lock)| lock.is_at_work());
     for (key, _) in &locks {
-        tracing::warn!(%key, "the lock outlasts `close`, because cancelled work still has its `Held`");
+        tracing::warn!(%key, "the lock outlasts `close`, because cancelled or failed work still has its `Held`");
     }
     !locks.is_empty()
 }

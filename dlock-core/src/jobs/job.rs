@@ -318,7 +318,7 @@ impl Job {
                 guard.start();
                 body(held)
             };
-            let output = until_lost(lost, body, held).instrument(span.clone()).await;
+            let output = until_lost(lost, body, held, Result::is_err).instrument(span.clone()).await;
             let kept = guard.check();
             let (state, detail) = output.as_ref().map_or((RunState::Cancelled, ""), verdict);
             spans::end_work(span, &guard, state == RunState::Failed);

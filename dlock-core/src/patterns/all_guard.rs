@@ -1,6 +1,6 @@
 //! [`AllGuard`] holds several locks, and [`AllHeld`] shows whether they are still held.
 
-use crate::api::body::{Fallible, Handles, end_after_loss, until_lost};
+use crate::api::body::{Fallible, Handles, HasFailed, end_after_loss, never, until_lost};
 use crate::{Error, ErrorKind, FencingToken, Finished, Held, LockGuard, LostCause, Result};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -65,7 +65,16 @@ impl AllGuard {
     /// The same error as [`LockGuard::run`].
     #[allow(clippy::future_not_send, reason = "it is `Send` if the body is")]
     pub async fn run<Fut: Future>(self, body: impl FnOnce(AllHeld) -> Fut) -> Result<Finished<Fut::Output>> {
-        match until_lost(self.lost(), body, self.held()).await {
+        self.run_body(body, never).await
+    }
+
+    #[allow(clippy::future_not_send, reason = "it is `Send` if the body is")]
+    async fn run_body<Fut: Future>(
+        self,
+        body: impl FnOnce(AllHeld) -> Fut,
+        has_failed: HasFailed<Fut::Output>,
+    ) -> Result<Finished<Fut::Output>> {
+        match until_lost(self.lost(), body, self.held(), has_failed).await {
             Ok(output) => Ok(Finished::caught(output, self.release().await)),
             Err(cause) => {
                 let loss = self.check().err().unwrap_or_else(|| Error::lost(cause));
@@ -80,7 +89,7 @@ impl AllGuard {
         Fut: Future<Output = Result<T, E>>,
         E: From<Error>,
     {
-        self.run(async |held| held.fallible().judge(body(held).await)).await?.flatten()
+        self.run_body(async |held| held.fallible().judge(body(held).await), Result::is_err).await?.flatten()
     }
 }
 

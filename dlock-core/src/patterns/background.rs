@@ -241,7 +241,8 @@ impl Control {
         let watched = held.clone();
         let may_be_dropped = work.may_be_dropped || !held.is_valid();
         let lost = async move { if may_be_dropped { watched.lost().await } else { pending().await } };
-        let ended = self.abort.run_until_cancelled(until_lost(lost, &mut work.call, held).instrument(span)).await;
+        let running = until_lost(lost, &mut work.call, held, |end| !matches!(end, End::Succeeded));
+        let ended = self.abort.run_until_cancelled(running.instrument(span)).await;
         self.report.send_replace(State::Waiting);
         match ended {
             Some(Ok(Ok(End::Succeeded))) => Ended::Returned,

@@ -207,7 +207,7 @@ impl Candidate {
     }
 
     /// Drops the work, then lets the next candidate lead, and leaves the election. This applies to all clones. If a
-    /// thread of the work still has its [`Held`], the next candidate [waits for that thread](crate::Lock::run).
+    /// thread of the work still has its [`Held`], the next candidate [waits for it](crate::Lock::run_fallible).
     ///
     /// When the call returns, a standby has also left the store's queue. During an outage, all calls of a
     /// [shutdown](crate::Locks#shutdown) together wait for about one `op_timeout`. A standby then logs a warning,

@@ -1,6 +1,6 @@
 //! [`Election`]: one leader among many processes.
 
-use crate::api::body::until_lost;
+use crate::api::body::{never, until_lost};
 use crate::api::spans;
 use crate::backend::random_id;
 use crate::client::destructors::with_thread_locals;
@@ -193,7 +193,7 @@ impl Election {
         async move {
             loop {
                 let term = this.campaign(address.clone()).await?;
-                let work = until_lost(term.lost(), &mut body, term.held());
+                let work = until_lost(term.lost(), &mut body, term.held(), never);
                 let span = spans::term(&term);
                 let ended = work.instrument(span.clone()).await;
                 spans::end_work(span, &term, matches!(ended, Ok(Err(_))));

@@ -3,7 +3,7 @@
 use super::announcement::ScopeId;
 use super::into_lock::{IntoLock, check_client};
 use super::scope_wait::Wait;
-use crate::api::body::{Fallible, end_after_loss, until_lost};
+use crate::api::body::{Fallible, HasFailed, end_after_loss, never, until_lost};
 use crate::client::machine::timed_out;
 use crate::client::runtime::cooperative;
 use crate::client::watchdog::while_polled;
@@ -123,7 +123,7 @@ impl Scope {
         Fut: Future<Output = T>,
     {
         let acquire = self.acquire(lock);
-        async move { acquire.await?.run(body).await?.unless_lost() }
+        async move { acquire.await?.run(body, never).await?.unless_lost() }
     }
 
     /// Like [`run`](Self::run), for a body that can fail: see [`Lock::run_fallible`].
@@ -148,7 +148,7 @@ impl Scope {
         async move {
             let guard = acquire.await?;
             let fallible = guard.fallible();
-            guard.run(async |held| fallible.judge(body(held).await)).await?.flatten()
+            guard.run(async |held| fallible.judge(body(held).await), Result::is_err).await?.flatten()
         }
     }
 }
@@ -305,8 +305,12 @@ impl ScopedGuard {
     }
 
     #[allow(clippy::future_not_send, reason = "it is `Send` if the body is")]
-    async fn run<Fut: Future>(self, body: impl FnOnce(Held) -> Fut) -> Result<Finished<Fut::Output>> {
-        match until_lost(self.lost(), body, self.held()).await {
+    async fn run<Fut: Future>(
+        self,
+        body: impl FnOnce(Held) -> Fut,
+        has_failed: HasFailed<Fut::Output>,
+    ) -> Result<Finished<Fut::Output>> {
+        match until_lost(self.lost(), body, self.held(), has_failed).await {
             Ok(output) => Ok(Finished::caught(output, self.release().await)),
             Err(cause) => Err(end_after_loss(self.loss(cause), self.release()).await),
         }

@@ -124,7 +124,7 @@ async fn lock_ends_with_its_lease_and_a_warning_if_the_handle_stays() {
         assert!(stays_held(&memory).await, "{form}");
         clock.advance(6 * SECOND);
         assert!(!stays_held(&memory).await, "{form}");
-        events::expect("WARN the lease has ended, although cancelled work still has");
+        events::expect("WARN the lease has ended, although cancelled or failed work still has");
     }
 }
 

@@ -7,6 +7,7 @@ mod cancelled;
 mod changes;
 #[cfg(feature = "calendar")]
 mod deployments;
+mod failed_bodies;
 #[cfg(feature = "calendar")]
 mod fleet;
 #[cfg(feature = "calendar")]
