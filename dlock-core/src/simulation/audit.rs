@@ -12,6 +12,7 @@ impl World {
     pub(super) fn audit(&self) {
         let mut model = self.model();
         self.audit_holds(&mut model);
+        self.audit_loose_work(&mut model);
         self.audit_renewals(&mut model);
         self.audit_breaks(&mut model);
         self.audit_tickets(&mut model);
@@ -40,7 +41,7 @@ impl World {
     }
 
     /// Until when the holder keeps out all clients, if it needs only one store for that (rules M4 and M5).
-    fn last_end(&self, key: &LockKey, holder: &HolderId) -> Moment {
+    pub(super) fn last_end(&self, key: &LockKey, holder: &HolderId) -> Moment {
         let [in_table, in_server] = self.ends(key, holder);
         match (*locked(&self.url), self.settings.stores) {
             (Url::New, Stores::RecordsToSessions) => in_server,

@@ -8,6 +8,7 @@
 //! | `hosts` | gives each process a runtime and a clock, so that it can be paused |
 //! | `call` | one use of the API: how patient its caller is, and how long it may take |
 //! | `work`, `scopes`, `jobs`, `schedules`, `deployments`, `tickets`, `elections` | what the programs do |
+//! | `loose_work` | bodies that fail or are cancelled while their work goes on |
 //! | `faults`, `rollout`, `purging`, `observer` | what happens around the programs |
 //! | `pressure` | a service with bursts of calls and short time limits, during an outage and after it |
 //! | `overload` | several clients whose callers give up, on a store of limited capacity |
@@ -36,6 +37,7 @@ mod gates;
 mod hand_overs;
 mod hosts;
 mod jobs;
+mod loose_work;
 mod model;
 mod network;
 mod notes;

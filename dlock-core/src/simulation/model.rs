@@ -3,6 +3,7 @@
 use super::call::Call;
 use super::events;
 use super::jobs::Success;
+use super::loose_work::LooseWork;
 use super::progress::{Interest, Wait};
 use super::tickets::{Issued, Step};
 use super::world::{Process, Url};
@@ -63,6 +64,7 @@ pub(super) struct Model {
     began: Moment,
     history: History,
     pub(super) holds: Vec<Hold>,
+    pub(super) loose_work: Vec<LooseWork>,
     pub(super) tickets: Vec<Issued>,
     pub(super) steps: Vec<Step>,
     /// The calls that want a lock now, by their number.
@@ -90,6 +92,7 @@ impl Model {
             clock,
             history: History::default(),
             holds: Vec::new(),
+            loose_work: Vec::new(),
             tickets: Vec::new(),
             steps: Vec::new(),
             waits: BTreeMap::new(),
@@ -175,6 +178,7 @@ impl Model {
         if self.steps.iter().any(|step| step.held.key() == key && self.is_running(step)) {
             self.violation(Rule::OneHolder, format_args!("call {number} holds {key} during a step under a ticket"));
         }
+        self.check_loose_work(*number, key, mode);
         self.check_token(*number, mode, held);
         for promise in &mut self.promises {
             if promise.held.key() == key && !promise.is_void && now + CLOCK_STEPS < promise.until {

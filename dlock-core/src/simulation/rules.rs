@@ -29,6 +29,7 @@ rules! {
     TokensGrow: "a key gets a further token",
     StoreKeepsValidLease: "a lease is extended",
     NewGuardIsValid: "a call returns a guard after a pause",
+    LooseWorkKeepsItsLock: "a call wants a lock while the work of a failed or cancelled body goes on",
     LossStopsTheBody: "a body loses its lock",
     LeaseIsRenewedInTime: "a renewal is due during a fault",
     LeaseOutlastsShortOutages: "a holder loses its lock",

@@ -19,6 +19,7 @@ pub(super) const LONGEST_JOB: Duration = Duration::from_secs(8);
 pub(super) enum Kind {
     Guard,
     Run,
+    LooseWork,
     Job,
     Ticket,
     Permit,
@@ -39,6 +40,7 @@ pub(super) enum Kind {
 pub(super) const KINDS: &[Kind] = &[
     Kind::Guard,
     Kind::Run,
+    Kind::LooseWork,
     Kind::Job,
     Kind::Ticket,
     Kind::Ticket,
@@ -88,6 +90,7 @@ impl Call {
             Kind::Job if one_in(2) => self.guard(self.job(pick(KEYS))).await,
             Kind::Job => self.run(self.job(pick(KEYS))).await,
             Kind::Run => self.run(self.lock(pick(KEYS))).await,
+            Kind::LooseWork => self.leave_work_behind().await,
             Kind::Ticket => self.use_a_ticket().await,
             Kind::All => self.all().await,
             Kind::Scope if one_in(4) => self.nested().await,
@@ -123,7 +126,7 @@ impl Call {
         Ok(guard)
     }
 
-    async fn guard(&self, lock: Lock) -> Result<()> {
+    pub(super) async fn guard(&self, lock: Lock) -> Result<()> {
         let guard = self.acquire(&lock).await?;
         self.work().await;
         if one_in(8) {
