@@ -3,9 +3,12 @@
 use crate::call::{Call, within};
 use crate::error::Raises;
 use crate::process::ProcessBound;
+use dlocks::__private::{Unfinished, with_loan};
+use dlocks::backend::locked;
 use dlocks::{Error, ErrorKind, LostCause};
 use futures_util::future::{select, select_all};
 use pyo3::prelude::*;
+use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
 /// One lock, or the locks of `all`.
@@ -112,8 +115,28 @@ impl Held {
         self.each().for_each(dlocks::Held::cancel_at_least);
     }
 
+    /// Makes the release of a failed block wait for one of its threads (rule K9).
+    fn lend(&self) -> Loan {
+        Loan(ProcessBound::new(Mutex::new(self.each().map(|held| with_loan(held, Unfinished::Failed)).collect())))
+    }
+
     fn lost(&self, limit: Option<Duration>) -> Call {
         let first = self.first_loss();
         Call::new(async move { Ok(within(limit, first).await) })
+    }
+}
+
+/// Delays the release of some locks until it is ended or dropped, or until their leases end.
+#[pyclass(frozen)]
+pub(crate) struct Loan(ProcessBound<Mutex<Vec<dlocks::Held>>>);
+
+#[pymethods]
+impl Loan {
+    /// It can be a callback.
+    #[pyo3(signature = (_owner = None, /))]
+    fn end(&self, _owner: Option<&Bound<'_, PyAny>>) {
+        if let Ok(handles) = self.0.get() {
+            locked(handles).clear();
+        }
     }
 }

@@ -27,7 +27,7 @@ mod _native {
         candidate::Candidate,
         client::{Client, Config},
         exit::Exit,
-        held::Held,
+        held::{Held, Loan},
         log::{log_has_records, take_log},
         process::leak,
         runs::Runs,

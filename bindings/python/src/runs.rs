@@ -20,12 +20,15 @@ use tokio::sync::{Notify, oneshot, watch};
 /// One call of the work. Dropping it reports an interruption.
 pub(crate) struct Run {
     pub(crate) held: Held,
+    /// See [`Slot::keep_run`]. It is dropped before `end`, so that the release does not find it.
+    pub(crate) loan: Option<Held>,
     end: oneshot::Sender<End>,
 }
 
 impl Run {
     pub(crate) fn end(self, end: End) -> Result<()> {
         let kept = self.held.check();
+        drop(self.loan);
         let _ = self.end.send(end);
         kept
     }
@@ -88,7 +91,7 @@ impl Offering {
         let mut offer = locked(&self.offer);
         offer.token = held.token().0;
         if !offer.is_closed {
-            offer.runs.insert(shard, Run { held, end });
+            offer.runs.insert(shard, Run { held, loan: None, end });
         }
         let abandon = Arc::<Notify>::default();
         offer.abandon = abandon.clone();

@@ -2,7 +2,7 @@
 
 use crate::error::{Raises, check_parking_time, in_argument, without_panic};
 use crate::slot::Guard;
-use dlocks::__private::{utc_offset, zone_name};
+use dlocks::__private::{period_length, utc_offset, zone_name};
 use dlocks::{
     Election, Error, ErrorKind, Job, JobGuard, JobOutcome, JobRun, Lock, LockInfo, LockKey, Locks, Period, Result,
     RunState, Shards, Ttl,
@@ -200,7 +200,7 @@ impl JobSettings {
 
     /// The offset in seconds and the name of the job's time zone. A duration has no zone.
     fn zone_at(&self, time: SystemTime) -> Option<(i32, Option<String>)> {
-        let period = self.schedule.as_ref().or(self.once_per.as_ref())?;
+        let period = self.period()?;
         Some((utc_offset(period, time)?, zone_name(period)))
     }
 }
@@ -209,19 +209,23 @@ impl JobSettings {
 const TIME_TO_NOTICE: Duration = Duration::from_secs(2);
 
 impl JobSettings {
+    fn period(&self) -> Option<&Period> {
+        self.schedule.as_ref().or(self.once_per.as_ref())
+    }
+
     /// Begins a run for a decorated call, whose caller takes a skip for a success. If the job is running, its worker
     /// may be dead, and this call may be the redelivery of its task.
     pub(crate) async fn begin_or_take_over(&self, locks: &Locks) -> Result<JobOutcome<JobGuard>> {
-        let job = self.job(locks).due_at(SystemTime::now());
+        let now = SystemTime::now();
+        let job = self.job(locks).due_at(now);
         let info = match job.begin().await? {
             JobOutcome::RunningElsewhere(info) => info,
             outcome => return Ok(outcome),
         };
-        if self.once_for.is_some() {
-            return job.wait().begin().await;
-        }
-        // A long run must not block one worker for each call.
-        match job.wait_at_most(self.time_to_expire(locks, &info)?).begin().await {
+        let Some(period) = self.period() else { return job.wait().begin().await };
+        // A long run must not block one worker for each call. After one period, the next call can take over.
+        let limit = self.time_to_expire(locks, &info)?.min(period_length(period, now)?);
+        match job.wait_at_most(limit).begin().await {
             Err(error) if error.kind() == ErrorKind::TimedOut => Ok(JobOutcome::RunningElsewhere(info)),
             begun => begun,
         }

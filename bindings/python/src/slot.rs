@@ -7,7 +7,7 @@ use crate::held::Held;
 use crate::process::ProcessBound;
 use crate::runs::{Run, failed};
 use crate::settings::Target;
-use dlocks::__private::End;
+use dlocks::__private::{End, Unfinished, with_loan};
 use dlocks::backend::locked;
 use dlocks::{AllGuard, Error, JobGuard, Leadership, LockGuard, LostCause, Result};
 use pyo3::prelude::*;
@@ -153,6 +153,16 @@ impl Slot {
             drop(slot.place()?.making_ticket.lock().await);
             Ok(())
         }))
+    }
+
+    /// Sets whether the lock of a run stays until the slot is emptied. The client's task may end that lock first, and
+    /// only the end of the run's block shows whether a thread still works (rule K9).
+    fn keep_run(&self, is_kept: bool) {
+        if let Ok(place) = self.0.get()
+            && let Some(Guard::Run(run)) = &mut *locked(&place.guard)
+        {
+            run.loan = is_kept.then(|| with_loan(&run.held, Unfinished::Dropped));
+        }
     }
 
     /// Ends work that has succeeded.

@@ -6,7 +6,7 @@ import threading
 import pytest
 
 import dlocks
-from support import PAGES, PATIENCE, break_lock, example, examples, finish, is_unused
+from support import PAGES, PATIENCE, break_lock, eventually, example, examples, finish, is_unused
 
 
 # The examples in the reference have tests of their own.
@@ -87,12 +87,13 @@ def test_fastapi_dependency_of_the_manual_serves_more_waiters_than_threads(pytho
 
 def test_thread_of_the_manual_keeps_its_lock_after_a_cancellation(memory):
     meeting = threading.Barrier(2, timeout=PATIENCE)
-    manual = {"locks": memory, "batches": lambda: range(2), "write": lambda _: meeting.wait()}
-    exec(example("asyncio.to_thread(export)"), manual)
+    manual = {"dlocks": dlocks, "locks": memory, "batches": lambda: range(2), "write": lambda _: meeting.wait()}
+    exec(example("asyncio.to_thread(export, held)"), manual)
 
     async def main():
         task = asyncio.create_task(manual["handle"]())
         await asyncio.to_thread(meeting.wait)
+        await asyncio.to_thread(eventually, lambda: meeting.n_waiting)
         task.cancel()
         await asyncio.wait([task])
         is_held = memory.inspect("export").is_held
@@ -100,7 +101,7 @@ def test_thread_of_the_manual_keeps_its_lock_after_a_cancellation(memory):
         return is_held
 
     assert asyncio.run(main())
-    assert is_unused(memory, "export")
+    eventually(lambda: is_unused(memory, "export"))
 
 
 def test_loop_conditions_report_a_loss_as_the_manual_says(memory):

@@ -1,6 +1,7 @@
 """What each kind of call does while the store is down, as the table in docs/reference/outages.md says."""
 
 import socket
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -11,7 +12,7 @@ import pytest
 import redis
 
 import dlocks
-from support import PATIENCE, Start, eventually, is_unused, program
+from support import PATIENCE, Start, eventually, example, is_unused, program
 
 
 def lock(locks: dlocks.Locks, key: str, limit: int | None) -> bool:
@@ -116,6 +117,19 @@ def test_call_that_begins_in_an_outage_fails_or_outlasts_it(server: Server, pool
     assert [case for case, call in calls.items() if call.done()] == []
     server.start()
     assert {case: call.result(PATIENCE) for case, call in calls.items()} == dict.fromkeys(calls, True)
+
+
+@pytest.mark.parametrize("seconds", [5, pytest.param(15, marks=pytest.mark.full)])
+def test_celery_task_of_the_manual_outlasts_an_outage(server: Server, pool: ThreadPoolExecutor, seconds: int) -> None:
+    done: list[str] = []
+    manual = {"__name__": "manual", "locks": server.connect(), "print": done.append}
+    exec(example("@app.task"), manual)
+    server.kill()
+    task = pool.submit(manual["send_invoices"].apply)
+    time.sleep(seconds)
+    server.start()
+    task.result(PATIENCE).get()
+    assert done == ["sending the invoices"]
 
 
 def test_waiters_and_holders_keep_trying_in_an_outage(server: Server, pool: ThreadPoolExecutor) -> None:

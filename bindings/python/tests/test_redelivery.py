@@ -50,6 +50,13 @@ def test_long_run_blocks_a_call_with_an_id_but_not_one_with_a_period(
     assert caplog.text.count("running elsewhere") == 1
 
 
+@pytest.mark.parametrize("times", [{"once_per": "1s"}, {"schedule": "1s"}], ids=["once_per", "schedule"])
+def test_slow_run_blocks_a_call_for_one_period_at_most(memory: dlocks.Locks, times: dict[str, Any]) -> None:
+    job = memory.job("k", ttl=3600, **times)
+    with ThreadPoolExecutor() as pool:
+        assert job.run(lambda _: pool.submit(job(lambda: "again")).result(PATIENCE / 4)) == dlocks.Ran(None)
+
+
 @pytest.mark.parametrize("once", ONCE, ids=["id", "period"])
 def test_calls_that_must_not_wait_skip_a_running_job(memory: dlocks.Locks, once: dict[str, Any]) -> None:
     job = memory.job("k", ttl=3600, **once)

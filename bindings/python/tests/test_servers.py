@@ -57,14 +57,16 @@ def test_celery_workers_count_adopt_a_ticket_and_run_a_job_once(start, python, c
     assert counter() == 60
 
 
-@pytest.mark.parametrize("has_id", [False, pytest.param(True, marks=pytest.mark.full)])
+@pytest.mark.parametrize(
+    "once", [None, *[pytest.param(once, marks=pytest.mark.full) for once in ('once_for="42"', 'once_per="3650d"')]]
+)
 def test_celery_task_of_the_manual_runs_again_after_its_worker_is_killed(
-    start, python, locks, server_url, tmp_path, has_id
+    start, python, locks, server_url, tmp_path, once
 ):
     recipe = example("@app.task").replace('"memory://"', f"{server_url('redis')!r}, backend={server_url('redis')!r}")
-    assert "wait" not in recipe
-    if has_id:
-        recipe = re.sub(r"once_per=.*\)", 'once_for="42")', recipe)
+    if once:
+        recipe, count = re.subn(r"once_per=.*\)", f"{once})", recipe)
+        assert count == 1
     (tmp_path / "manual.py").write_text(f"""
 import dlocks, os, pathlib, signal
 locks = dlocks.connect(os.environ["DLOCK_URL"], ttl=4)

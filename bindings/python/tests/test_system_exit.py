@@ -222,6 +222,7 @@ def test_leader_may_exit_with_0_when_it_resigns(python):
         "job.run(lambda held: (print('ran'), sys.exit()))",
         "job(lambda: (asyncio.run(asyncio.sleep(0)), print('ran'), sys.exit(0)))()",
         "signal.signal(signal.SIGPIPE, signal.SIG_DFL); job(lambda: (print('ran'), sys.exit(0)))()",
+        "import gevent, gevent.local, gevent.monkey; job(lambda: (print('ran'), sys.exit(0)))()",
         "sys.argv += ['-h', 'db', '--version', '42']; job(lambda: (print('ran'), sys.exit(0)))()",
         "async def main(): print('ran'); sys.exit(0)\nasyncio.run(job(main)())",
     ],
@@ -260,6 +261,16 @@ AFTER_A_SIGNAL = {
             await stop.wait()
         def main():
             asyncio.run(serve())
+            sys.exit(0)
+    """,
+    "handler of gevent": """
+        import gevent.event
+        def main():
+            stop = gevent.event.Event()
+            handler = gevent.signal_handler(signal.SIGTERM, stop.set)
+            gevent.spawn(signal.raise_signal, signal.SIGTERM)
+            stop.wait(120)
+            handler.cancel()
             sys.exit(0)
     """,
     "Ctrl-C": """

@@ -16,6 +16,11 @@ pub fn next_time(period: &Period, after: SystemTime) -> Result<SystemTime> {
     period.clone().for_schedule().span_at(millis_at(after)).map(|present| time_at(present.end))
 }
 
+/// The length of the period for which a call at this time counts.
+pub fn period_length(period: &Period, time: SystemTime) -> Result<Duration> {
+    period.for_call_at(millis_at(time)).map(|span| span.duration())
+}
+
 /// All times of these schedules.
 pub fn union(schedules: &[Period]) -> Result<Period> {
     Period::union(schedules)

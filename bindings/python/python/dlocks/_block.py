@@ -7,6 +7,7 @@ from collections.abc import Coroutine
 from . import _log
 from ._errors import Error, LeaseLost
 from ._native import Call, Slot
+from ._pools import PoolCalls
 from ._waiting import asyncio_dispatcher, wait, wait_async
 
 
@@ -61,11 +62,14 @@ class Block:
         # The loop owns the watch. An open block is never collected, and must not keep its task and loop alive.
         self._watch: weakref.ref[_LossWatch] | None = None
         self._finishing: weakref.ref[object] | None = None
+        self._pool_calls: PoolCalls | None = None
 
-    def cancel_task_on_loss(self) -> None:
+    def begin_async(self) -> None:
         task = asyncio.current_task()
         if task and self.slot.is_filled():
             self._watch = weakref.ref(_LossWatch(self.slot, task))
+            self._pool_calls = PoolCalls(self.slot.held())
+            self.slot.keep_run(True)
 
     def leave(self, error: BaseException | None) -> None:
         try:
@@ -74,6 +78,8 @@ class Block:
             _report(failure, error)
 
     def leave_async(self, error: BaseException | None) -> Coroutine[None, None, None]:
+        if self._pool_calls:
+            self._pool_calls.end(error)
         if self._watch and (watch := self._watch()):
             watch.stop(error)
         if isinstance(error, GeneratorExit):

@@ -12,7 +12,7 @@ from pathlib import PurePath
 from typing import NamedTuple, Self
 
 from . import _log, _native
-from ._context import spare_blocks_at_exit
+from ._context import spare_blocks_at_exit, stop_keeping_runs_at_exit
 from ._deadlock import Key
 from ._errors import Closed, Error, Unsupported
 from ._threads import has_other_threads
@@ -55,6 +55,7 @@ class Connection:
     def _start(self) -> _native.Client:
         end_daemon_thread_at_exit()
         _check_descriptors()
+        _check_threads()
         _started.add(self)
         _log.start_forwarding()
         # If two threads race, the loser's client has not connected yet. A mutex could be inherited while it is locked.
@@ -121,6 +122,15 @@ def _check_descriptors() -> None:
     raise Unsupported("this process has closed descriptors that dlocks needs; become a daemon before the first use")
 
 
+def _check_threads() -> None:
+    patcher = sys.modules.get("eventlet.patcher")
+    if patcher and patcher.is_monkey_patched("thread"):
+        raise Unsupported(
+            "eventlet has replaced the threads of this process, and dlocks needs real ones or those of gevent; "
+            "use gevent, or call eventlet.monkey_patch(thread=False)"
+        )
+
+
 def _default_label() -> str:
     script = PurePath(sys.argv[0] if sys.argv else "")
     name = script.parent.name if script.name == "__main__.py" else script.name
@@ -136,6 +146,7 @@ def _forget_parents_clients() -> None:
 
 def _at_exit() -> None:
     try:
+        stop_keeping_runs_at_exit()
         finish_at_exit()
     finally:
         _close_at_exit()

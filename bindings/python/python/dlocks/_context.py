@@ -72,6 +72,12 @@ def spare_blocks_at_exit() -> None:
     leak(_open)
 
 
+def stop_keeping_runs_at_exit() -> None:
+    """No event loop will end these blocks any more, and the threads of their pools have ended."""
+    for block in _open.copy():
+        block.slot.keep_run(False)
+
+
 def _entered_by_hand(context: object) -> Block:
     """Returns the caller's latest block, or else the only block. A block that a stack will end comes last."""
     caller = _deadlock.caller()
@@ -167,7 +173,7 @@ class Context(ABC, Generic[T]):
             call = self._fill(block, is_blocking=False)
             result = call and await wait_async(call)
             _deadlock.note(block, self._keys())
-            block.cancel_task_on_loss()
+            block.begin_async()
             return self._entered(block, lookup, result)
         except BaseException:
             block.slot.abandon()

@@ -77,9 +77,15 @@ def is_of_help(error: SystemExit) -> bool:
     return "--help" in arguments or any(word in _QUESTIONS and after.startswith("-") for word, after in pairs)
 
 
+def _has_had_gevent_loop() -> bool:
+    """A loop of gevent can handle signals without the module `signal`. Importing gevent starts no loop."""
+    hub_type = getattr(sys.modules.get("gevent.hub"), "Hub", None)
+    return hub_type is not None and getattr(hub_type, "_hub_counter", None) != 0
+
+
 def may_follow_signal(error: SystemExit) -> bool:
-    """Whether a signal may have caused the exit. gevent can handle signals without the module `signal`."""
-    if _has_had_handler or "gevent" in sys.modules:
+    """Whether a signal may have caused the exit."""
+    if _has_had_handler or _has_had_gevent_loop():
         return True
     if any(_is_programs_own(signal.getsignal(number)) for number in signal.valid_signals()):
         return True

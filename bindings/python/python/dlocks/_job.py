@@ -247,8 +247,8 @@ class Job:
         """Makes each call of a plain or async function a run of this job. A skipped call returns `None`.
 
         A task queue takes that `None` for a success, even if the run elsewhere has died. So by default, a call with an
-        id waits for that run. A call with a period waits until a dead holder's lease would have ended, and is then
-        skipped with a warning. `wait=True` always waits, and `wait=False` skips at once.
+        id waits for that run. A call with a period waits until a dead holder's lease would have ended, but for one
+        period at most, and is then skipped with a warning. `wait=True` always waits, and `wait=False` skips at once.
 
         The key and `once_for` are templates over the function's parameters, so each tenant of `"invoices/{tenant}"` has
         a job of its own. Braces that name no parameter raise `ValueError`, and a whole set or dict raises `TypeError`.

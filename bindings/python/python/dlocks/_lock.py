@@ -142,8 +142,9 @@ class Lock(Acquirable[Held, LockGuard]):
     `LeaseLost`. `async with` also cancels its body immediately. In an async generator that yields inside the block,
     that cancels the consumer, so use `acquire_async` there.
 
-    Cancelling a task releases its lock, but does not stop a thread that it awaits. So with `asyncio.to_thread`, take
-    the lock inside the thread's function.
+    If `async with` is cancelled or raises while one of its calls of `asyncio.to_thread` still runs, `held` turns
+    invalid, but the lock stays until that call or the lease ends. The package can't see other threads, such as those
+    of `run_in_executor`, so take the lock inside their functions.
 
     If a block raises after a loss, its own exception continues, with a note about the loss. `sys.exit(0)` becomes
     `LeaseLost`, so that the process does not report a success. If only the release fails, a warning is logged.

@@ -1,6 +1,7 @@
 """Runs the coroutine that a spawned plain function has returned, as `lambda held: work(pool, held)` does."""
 
 import asyncio
+import sys
 from collections.abc import Callable, Coroutine
 from concurrent import futures
 from contextlib import AbstractContextManager
@@ -8,6 +9,7 @@ from typing import Any
 
 from . import _django, _exit
 from ._held import Held
+from ._pools import PoolCalls
 
 # How often a run's thread checks that the loop can still run its coroutine.
 _POLL_SECONDS = 0.1
@@ -80,6 +82,7 @@ class ReturnedCoroutines:
                 task.cancel()
 
         loss.add_done_callback(cancel)
+        pool_calls = PoolCalls(held._held)
         try:
             with self._around():
                 return await work
@@ -87,5 +90,6 @@ class ReturnedCoroutines:
             held.check()
             raise
         finally:
+            pool_calls.end(sys.exception())
             loss.remove_done_callback(cancel)
             loss.cancel()

@@ -22,6 +22,7 @@ _SLICE_MILLIS = 50
 # Other threads handle no signals. They wake only for an exception from another thread, such as a worker's time limit.
 _THREAD_SLICE_MILLIS = 2_000
 _IDLE_MILLIS = 3_600_000
+_EVENTLET_POLL_SECONDS = 0.01
 
 
 class Dispatcher:
@@ -100,6 +101,12 @@ def _gevent_dispatcher() -> Dispatcher | None:
     return _hubs[hub][0]
 
 
+def _uses_eventlet() -> bool:
+    """Whether a wait must let the green threads of eventlet run, because one of them may hold the lock."""
+    hub = getattr(getattr(sys.modules.get("eventlet.hubs"), "_threadlocal", None), "hub", None)
+    return hub is not None and hub.greenlet is not sys.modules["greenlet"].getcurrent() and not is_exiting()
+
+
 def _forget_hubs(hubs: list[Any]) -> None:
     for hub in hubs:
         if known := _hubs.pop(hub, None):
@@ -134,6 +141,9 @@ def wait(call: Call, *, in_background: bool = False, is_irreversible: bool = Fal
         if dispatcher := _gevent_dispatcher():
             # The timer shows gevent that the greenlet is not blocked for ever.
             _wait_in_greenlet(call, dispatcher, timer=None if in_background else 1)
+        elif _uses_eventlet():
+            while not call.block(0):
+                sys.modules["eventlet"].sleep(_EVENTLET_POLL_SECONDS)
         else:
             # Most calls end within the first slice.
             millis = _IDLE_MILLIS if in_background else _SLICE_MILLIS
