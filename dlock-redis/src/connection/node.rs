@@ -135,14 +135,19 @@ impl Node {
         let now = self.context.clock.now();
         link.heartbeat.keep_warm(now);
         if call.may_grant() && (link.server.is_replica || !link.pause.is_over(now)) {
-            link = Box::pin(self.link_for_grants(link, answer_by)).await?;
+            link = Box::pin(self.link_for_grants(link, call, answer_by)).await?;
             call.resumed_at.get_or_init(|| self.context.clock.now());
         }
         Ok(self.send_on(link, call, form, answer_by).await)
     }
 
     /// Returns a connection whose server has no pause (rule D12), or is a replica that will redirect the call.
-    async fn link_for_grants(self: &Arc<Self>, mut link: Arc<Link>, answer_by: Moment) -> Result<Arc<Link>> {
+    async fn link_for_grants(
+        self: &Arc<Self>,
+        mut link: Arc<Link>,
+        call: &Call,
+        answer_by: Moment,
+    ) -> Result<Arc<Link>> {
         let context = &self.context;
         let mut has_replaced = false;
         loop {
@@ -164,7 +169,8 @@ impl Node {
                     context.clock.sleep_until(replace_at).await;
                     has_replaced = self.replace_refused(&link);
                 }
-                _ => link.wait_out_pause(answer_by).await?,
+                // A waiter's time may be up during the pause, so `dlock-core` must know of it (rule T6).
+                _ => link.wait_out_pause(if call.may_queue() { Moment::MIN } else { answer_by }).await?,
             }
             link = self.link(answer_by).await?;
         }

@@ -176,7 +176,9 @@ impl Link {
             tracing::warn!("{message}");
         }
         if end >= answer_by {
-            return Err(Error::new(ErrorKind::Unavailable, message).with_effect(Effect::NotApplied));
+            return Err(Error::new(ErrorKind::Unavailable, message)
+                .with_effect(Effect::NotApplied)
+                .with_pause_until(end));
         }
         clock.sleep_until(end).await;
         Ok(())

@@ -109,6 +109,11 @@ impl Call {
         matches!(self.operation, Operation::Acquire { .. } | Operation::Transfer { ignore_for: Duration::ZERO, .. })
     }
 
+    /// Whether the caller waits if others hold the lock.
+    pub(crate) fn may_queue(&self) -> bool {
+        matches!(self.operation, Operation::Acquire { if_held: IfHeld::Queue | IfHeld::Stay, .. })
+    }
+
     /// Whether a second request, after the reply to the first, has the same result.
     pub(crate) fn is_repeatable(&self) -> bool {
         !matches!(self.operation, Operation::SwapNote { .. } | Operation::Remove { .. })

@@ -157,9 +157,10 @@ impl Cluster {
 
     /// The URL is not to blame if a node that it does not name is out of reach.
     fn naming_the_node(&self, node: &Node, error: Error) -> Error {
-        match node.address().filter(|address| error.is_retryable() && !self.seeds.contains(address)) {
-            Some(address) => unreachable_node(address, &error),
-            None => error,
+        let is_out_of_reach = error.is_retryable() && node.open_link().is_none();
+        match node.address() {
+            Some(address) if is_out_of_reach && !self.seeds.contains(address) => unreachable_node(address, &error),
+            _ => error,
         }
     }
 

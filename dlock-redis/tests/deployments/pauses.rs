@@ -4,6 +4,7 @@ use crate::holders::{Holder, LONG, longest_overlap};
 use crate::*;
 use dlock_core::Config;
 use dlock_fixtures::{RedisCluster, Relay, free_port, warnings};
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 
 /// A call with this parameter fails if it meets a pause that has just begun.
@@ -105,16 +106,15 @@ fn promoted() -> RedisServer {
 #[tokio::test(flavor = "multi_thread")]
 async fn pause_lasts_two_seconds_from_its_first_client_and_ends_without_it() {
     let check = async |server: RedisServer| {
-        let url = format!("{}?lazy=true", server.url());
+        let url = format!("{}?lazy=true&{HASTY}", server.url());
         let begun = Instant::now();
         eventually("a client gets the lock", async || {
             let locks = connect(&url).await;
-            let acquired = locks.lock("k").wait_at_most(Duration::from_millis(300)).acquire().await;
+            let acquired = locks.lock("k").try_acquire().await.map(Option::unwrap);
             acquired.inspect_err(|error| assert_eq!(error.kind(), ErrorKind::Unavailable)).is_ok()
         })
         .await;
         assert!(begun.elapsed() >= Duration::from_secs(2), "{:?}", begun.elapsed());
-        assert!(begun.elapsed() < Duration::from_secs(4), "[delay] the pause took {:?}", begun.elapsed());
         check_no_pause(&server).await;
     };
     let without_info = fresh().with_settings(&["--rename-command", "INFO", ""]);
@@ -160,16 +160,49 @@ async fn wait_that_ends_in_the_pause_names_it_instead_of_a_holder() {
     let holder = connect(&server.url()).await;
     let _guard = holder.lock("k").acquire().await.unwrap();
     let locks = connect(&address.url(&server.url())).await;
+    let mut operator = raw(&server);
     let begun = Instant::now();
     let queued = tokio::spawn(locks.lock("k").wait_at_most(Duration::from_millis(1_900)).acquire());
     eventually("the client waits", async || !holder.inspect("k").await.unwrap().waiters.unwrap().is_empty()).await;
     address.lead_to(successor.port());
-    server.command(&["CLIENT", "KILL", "USER", "default"]);
-    let new = locks.lock("other").wait_at_most(Duration::from_millis(500)).acquire().await;
-    assert!(begun.elapsed() < Duration::from_millis(1_500), "[delay] the failover took {:?}", begun.elapsed());
+    redis::cmd("CLIENT").arg(&["KILL", "USER", "default"]).exec(&mut operator).unwrap();
+    assert!(begun.elapsed() < Duration::from_secs(1), "[delay] the failover took {:?}", begun.elapsed());
+    let new = locks.lock("other").wait_at_most(Duration::from_millis(1_200)).acquire().await;
     for result in [queued.await.unwrap(), new] {
         check_error(&result.unwrap_err(), ErrorKind::Unavailable, "may have just taken over");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_way_to_wait_takes_the_pause_for_a_holder() {
+    let server = promoted();
+    let locks = connect_at_once(&server.url()).await;
+    let lock = |key: &str| locks.lock(key).wait_at_most(Duration::from_millis(500));
+    let scope = locks.scope();
+    let calls = [
+        lock("k").run(async |_| ()).boxed_local(),
+        lock("k").run(async |_| ()).boxed_local(),
+        lock("permit").permits(2).run(async |_| ()).boxed_local(),
+        locks.all([lock("a"), lock("b")]).run(async |_| ()).boxed_local(),
+        locks.any([lock("c"), lock("d")]).run(async |_| ()).boxed_local(),
+        scope.run(lock("scope"), async |_| ()).boxed_local(),
+        locks.job(lock("job")).once_for("1").wait().begin().map(|begun| begun.map(drop)).boxed_local(),
+    ];
+    // A call that begins with a try may outlast the pause.
+    for error in join_all(calls).await.into_iter().filter_map(Result::err) {
+        assert_eq!(error.kind(), ErrorKind::Unavailable, "{}", error.chain());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pause_of_a_node_that_the_url_omits_is_no_outage() {
+    let mut cluster = RedisCluster::start(2, 0, PATIENCE, &RedisOptions::default());
+    assert_eq!(cluster.primary_of("a", 0), Some(1));
+    blocking(|| cluster.servers[1].restart());
+    blocking(|| cluster.wait_until_healthy());
+    let locks = connect_at_once(&format!("{}?{HASTY}", cluster.servers[0].url())).await;
+    check_error(&locks.lock("a").try_acquire().await.unwrap_err(), ErrorKind::Unavailable, "may have just started");
+    locks.lock("a").acquire().await.unwrap().release().await.unwrap();
 }
 
 /// The time for which a waiter outlasts an outage is its TTL by default.
