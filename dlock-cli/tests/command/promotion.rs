@@ -1,4 +1,4 @@
-//! After a switchover of PostgreSQL, the pause must never look like a held lock.
+//! The pause of a new primary must never look like a held lock.
 
 use crate::common::{SOON, TestStore, stderr, wait_for_exit};
 use dlock_fixtures::PostgresServer;
@@ -45,4 +45,17 @@ fn single_attempt_waits_out_the_pause_of_its_ttl() {
     store.url += "?ttl=1s";
     let output = store.output(&["run", "--try", "--ttl=7s", "k", "-c", "echo ran >> $J"]);
     assert_eq!(store.journal(), "ran\n", "{}", stderr(&output));
+}
+
+#[test]
+#[cfg(feature = "redis")]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
+fn short_waits_skip_no_work_in_the_pause_of_redis_and_end_it_together() {
+    let server = dlock_fixtures::with_stock_settings(dlock_fixtures::RedisServer::start);
+    let store = TestStore { url: server.url(), ..TestStore::local() };
+    let run = || store.output(&["run", "--wait=500ms", "--skip-code=0", "k", "-c", "echo ran >> $J"]);
+    let first = run();
+    assert!(first.status.code() == Some(69) && !stderr(&first).contains("held by"), "{}", stderr(&first));
+    dlock_fixtures::wait_until("a command runs", SOON, || run().status.success());
+    assert_eq!(store.journal(), "ran\n");
 }
