@@ -8,7 +8,7 @@ use dlock_core::{Clock, Error, ErrorKind, FencingToken, Held, Locks, Shards, Spa
 use futures_util::TryStreamExt;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -380,14 +380,21 @@ async fn wrong_count_name_or_setting_is_refused() {
 
 #[tokio::test]
 async fn only_a_replica_that_has_never_reached_its_store_gives_up() {
-    static REQUESTS: AtomicUsize = AtomicUsize::new(0);
-    let locks = Locks::new(Hooked::new(|step, _| {
-        // Each start sends two requests to the members' lock, so the fifth request is for the shard.
-        let refuses = step == Step::Acquire && [0, 1, 4].contains(&REQUESTS.fetch_add(1, Ordering::SeqCst));
-        let kind = if REQUESTS.load(Ordering::SeqCst) <= 2 { ErrorKind::Unauthorized } else { ErrorKind::Corrupt };
-        Box::pin(async move { if refuses { Err(Error::new(kind, "refused")) } else { Ok(()) } })
+    static HAS_LOGIN: AtomicBool = AtomicBool::new(false);
+    static HAS_ASKED_FOR_SHARD: AtomicBool = AtomicBool::new(false);
+    let locks = Locks::new(Hooked::new(|step, request| {
+        let is_for_shard = step == Step::Acquire && request.key().as_str() == "orders/dlock-shard-0";
+        let answer = if step == Step::Acquire && !HAS_LOGIN.load(Ordering::SeqCst) {
+            Err(Error::new(ErrorKind::Unauthorized, "refused"))
+        } else if is_for_shard && !HAS_ASKED_FOR_SHARD.swap(true, Ordering::SeqCst) {
+            Err(Error::new(ErrorKind::Corrupt, "refused"))
+        } else {
+            Ok(())
+        };
+        Box::pin(std::future::ready(answer))
     }));
     let shards = locks.unwrap().shards("orders", 1);
     assert_eq!(shards.spawn("a", |_, _| pending()).changed().await.unwrap_err().kind(), ErrorKind::Unauthorized);
+    HAS_LOGIN.store(true, Ordering::SeqCst);
     assert_eq!(shards.spawn("a", |_, _| pending()).changed().await.unwrap(), [0]);
 }

@@ -143,8 +143,7 @@ impl<'a, F> Term<'a, F> {
     fn count_success(&self) {
         let kept_failing =
             locked(&self.work.failures).remove(&self.shard).is_some_and(|failures| failures.keeps_failing());
-        // Work may return because its shard moves, before it has tried anything.
-        if kept_failing && !self.held.is_resigning() {
+        if kept_failing {
             locked(&self.work.recovered).get_or_insert(self.called);
         }
     }

@@ -207,9 +207,9 @@ impl Run {
                 self.all().for_each(|replica| replica.is_sink_down.store(true, Ordering::Relaxed));
                 self.fleet.pass(SECOND * 10 + up_to(40_000));
                 self.all().for_each(|replica| replica.is_sink_down.store(false, Ordering::Relaxed));
-                // After the longest backoff, a replica that has no shard can't know that its sink works again.
+                // If the others have taken a replica's shards during its backoff, it stays absent for its full time.
                 self.fleet.pass(SECOND * 35);
-                if self.shares().contains(&0) {
+                if !self.is_even() {
                     self.fleet.pass(SECOND * 300);
                 }
                 self.fleet.pass(SECOND * 45);
@@ -269,6 +269,7 @@ fn on_each_store(max_hold: Option<Duration>, check: impl Fn(Run)) {
 }
 
 #[test]
+#[ignore = "full: simulates 64 shards for minutes"]
 fn crash_loop_takes_no_further_share() {
     for (seconds, keeps_name) in [(1, true), (6, true), (12, true), (6, false)] {
         on_each_store(None, |mut run| run.suffer(Fault::CrashLoop { period: SECOND * seconds, keeps_name }));
@@ -276,6 +277,7 @@ fn crash_loop_takes_no_further_share() {
 }
 
 #[test]
+#[ignore = "full: simulates 64 shards for minutes"]
 fn replica_with_a_new_name_does_not_wait_beside_a_crash_loop() {
     on_each_store(None, |mut run| {
         for _ in 0..11 {
@@ -288,6 +290,7 @@ fn replica_with_a_new_name_does_not_wait_beside_a_crash_loop() {
 }
 
 #[test]
+#[ignore = "full: simulates 64 shards for minutes"]
 fn only_a_long_block_costs_a_replica_its_share() {
     for max_hold in [None, Some(SECOND * 5), Some(SECOND * 60)] {
         on_each_store(max_hold, |mut run| {
@@ -297,6 +300,7 @@ fn only_a_long_block_costs_a_replica_its_share() {
 }
 
 #[test]
+#[ignore = "full: simulates 64 shards for minutes"]
 fn joiner_takes_only_its_share_after_an_outage_of_the_sink() {
     on_each_store(None, |mut run| {
         run.all().for_each(|replica| replica.is_sink_down.store(true, Ordering::Relaxed));
