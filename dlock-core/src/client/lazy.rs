@@ -256,9 +256,6 @@ impl NoteStore for LazyBackend {
 
 impl fmt::Debug for LazyBackend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.backend() {
-            Some(backend) => backend.fmt(f),
-            None => f.debug_struct("LazyBackend").field("store", &self.name()).finish_non_exhaustive(),
-        }
+        f.debug_struct("LazyBackend").field("store", &self.name()).field("is_connected", &self.is_connected()).finish()
     }
 }
