@@ -14,6 +14,8 @@ use std::time::Duration;
 const SECOND: Duration = Duration::from_secs(1);
 /// A change of the members has moved all shards after this time: a poll, a batch, and a hand-over.
 const MOVE: Duration = Duration::from_secs(3);
+/// A replica leaves a failing shard to the others for at most this long.
+const LONGEST_ABSENCE: Duration = Duration::from_secs(300);
 const STORES: [Store; 3] = [Store::Records, Store::Sessions, Store::LikeConsul];
 
 #[derive(Clone, Copy, Debug)]
@@ -144,6 +146,10 @@ impl Run {
         let tolerated_block = ttl.max(max_hold.unwrap_or_default());
         let short_for = &mut Duration::default();
         let mut recovery = expiry + ttl + MOVE * 3;
+        // Work that reaches its `max_hold` has failed, and the failures of an earlier fault may still count.
+        if max_hold.is_some() && matches!(fault, Fault::ShortBlock | Fault::LongBlock | Fault::Pause) {
+            recovery += LONGEST_ABSENCE;
+        }
         match fault {
             Fault::Crash { keeps_name: true } => {
                 self.restart(true);
@@ -201,7 +207,7 @@ impl Run {
                 self.bad.is_sink_down.store(true, Ordering::Relaxed);
                 self.keep_shares(time, short_for);
                 self.bad.is_sink_down.store(false, Ordering::Relaxed);
-                recovery = SECOND * 310;
+                recovery += LONGEST_ABSENCE;
             }
             Fault::SinkOutage => {
                 self.all().for_each(|replica| replica.is_sink_down.store(true, Ordering::Relaxed));
@@ -210,7 +216,7 @@ impl Run {
                 // If the others have taken a replica's shards during its backoff, it stays absent for its full time.
                 self.fleet.pass(SECOND * 35);
                 if !self.is_even() {
-                    self.fleet.pass(SECOND * 300);
+                    self.fleet.pass(LONGEST_ABSENCE);
                 }
                 self.fleet.pass(SECOND * 45);
                 recovery = MOVE;
