@@ -74,7 +74,7 @@ async fn former_owner_can_neither_commit_nor_claim() -> Result<(), Error> {
 async fn owner_that_is_paused_within_a_batch_does_not_block_its_successor() -> Result<(), Error> {
     let (_server, pool) = database().await?;
     let locks = dlocks::connect("memory:?ttl=1h").await?;
-    let former = locks.lock("a").await?;
+    let former = locks.lock("paused").await?;
     // The owner's first batch waits for this transaction. Its future is then no longer polled, but stays alive.
     let mut obstacle = pool.begin().await?;
     sqlx::query("LOCK TABLE orders").execute(&mut *obstacle).await?;
@@ -85,7 +85,7 @@ async fn owner_that_is_paused_within_a_batch_does_not_block_its_successor() -> R
     }
     obstacle.rollback().await?;
 
-    let later = locks.lock("b").await?;
+    let later = locks.lock("successor").await?;
     let successor = tokio::spawn(consume(Fence::new(pool.clone()), 7, later.held()));
     wait_until(&pool, "SELECT count(*) > 2 FROM orders").await?;
     assert!(paused.await.is_err());
