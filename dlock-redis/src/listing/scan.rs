@@ -206,11 +206,17 @@ impl Scan {
             .map(|(key, _)| Cmd::new().arg(command).arg(key).take())
             .collect();
         let mut replies = self.ask(link, commands).await?.into_iter();
-        let before = keys.len();
+        let mut has_foreign = false;
         keys.retain(|(key, (_, kind))| {
-            *kind != Kind::Unread || !replies.next().is_some_and(|reply| is_foreign(key, &reply))
+            if *kind != Kind::Unread {
+                return true;
+            }
+            let Some(reply) = replies.next().filter(|reply| is_foreign(key, reply)) else { return true };
+            // Beside copies, a key without a TTL may be a ticket, which the scan finds by its fence key.
+            has_foreign |= !(link.keeps_copies() && reply == Value::Int(-1));
+            false
         });
-        if keys.len() < before {
+        if has_foreign {
             advise_prefix(link);
         }
         Ok(())

@@ -156,6 +156,16 @@ async fn tickets_and_minimum_holds_survive_a_hidden_policy() {
     check_parked_locks_survive("+@all -info").await;
 }
 
+#[tokio::test]
+async fn listing_does_not_take_a_ticket_for_data_of_another_program() {
+    warnings::take();
+    let server = RedisServer::start_with(&cache("volatile-lru"));
+    let locks = connect(&server.url()).await;
+    locks.lock("k").acquire().await.unwrap().into_ticket(LONG).await.unwrap();
+    assert_eq!(locks.list("").try_collect::<Vec<_>>().await.unwrap().len(), 1);
+    assert_eq!(warnings::take(), "");
+}
+
 /// With a TTL of more than 5 s, such an adopter writes only the lock's own key, and so leaves no trace.
 #[tokio::test(flavor = "multi_thread")]
 async fn ticket_stays_used_when_an_adopter_without_copies_crashes() {
