@@ -147,7 +147,7 @@ fn closed_client_still_answers() {
         }
         assert_eq!(locks.as_async().backend().capabilities().ttl.max, capabilities.ttl.max);
         assert!(!guard.is_valid());
-        guard.release().unwrap();
+        assert_eq!(guard.release().unwrap_err().kind(), ErrorKind::LeaseLost);
     });
 }
 

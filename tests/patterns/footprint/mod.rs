@@ -63,9 +63,10 @@ fn check_column(name: &'static str) {
     let limits = Limits(name);
     let deployment = Deployment::start(name);
     let others = dlocks::blocking::connect(&deployment.patient_url()).unwrap();
-    let keys = (0..if is_full() { 3_000 } else { 300 }).map(|number| format!("other/{number}"));
     let ttl = others.capabilities().ttl.max.min(Duration::from_secs(3_600));
-    let _held = others.all(keys.chain([BUSY_KEY.to_owned()])).ttl(ttl).acquire().unwrap();
+    let hundred = |group| others.all((0..100).map(|key| format!("other/{group}/{key}"))).ttl(ttl).acquire().unwrap();
+    let _held: Vec<_> = (0..if is_full() { 30 } else { 3 }).map(hundred).collect();
+    let _busy = others.lock(BUSY_KEY).ttl(ttl).acquire().unwrap();
     let window = Duration::from_secs(if is_full() { 65 } else { 2 });
 
     for (number, (state, end)) in LIVES.into_iter().enumerate() {
