@@ -74,6 +74,7 @@ fn key_of(form: &str) -> &'static str {
 }
 
 /// Calls the body once, and waits for its end. The result keeps a background task alive.
+#[expect(clippy::future_not_send, reason = "each test runs on one thread")]
 async fn run(form: &str, locks: &Locks, body: &Body) -> Box<dyn Any> {
     let own = body.clone();
     let work = move |held: Held| ready(own.call(&held));
