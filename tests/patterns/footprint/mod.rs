@@ -14,7 +14,7 @@ const SETTLES_WITHIN: Duration = Duration::from_secs(90);
 /// The requests with which a client connects and gets into a state. A sweep of the others' locks needs more.
 const REQUESTS_TO_START: usize = 100;
 /// The requests that can fall into any short time, such as a check that is due only once a minute.
-const REQUESTS_AT_ONCE: usize = 6;
+const REQUESTS_AT_ONCE: usize = 12;
 
 /// One column of the table.
 struct Limits(&'static str);
