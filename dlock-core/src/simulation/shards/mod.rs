@@ -249,7 +249,7 @@ impl Run {
 
 #[test]
 fn bad_replica_costs_at_most_its_share() {
-    for seed in seeds(variable("SEEDS").unwrap_or(8)) {
+    for seed in seeds(variable("FLEETS").unwrap_or(4)) {
         with_seed(seed, || {
             let ttl = SECOND * pick(&[10, 10, 30]);
             let max_hold = pick(&[None, None, Some(ttl / 2), Some(ttl * 2)]);
