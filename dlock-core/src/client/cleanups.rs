@@ -56,7 +56,7 @@ pub(super) enum CleanupKind {
 
 /// See [`Cleanups::unfinished`].
 #[derive(Default)]
-pub(super) struct Unfinished {
+pub(super) struct Leftovers {
     pub(super) releases: usize,
     pub(super) others: usize,
 }
@@ -133,8 +133,8 @@ impl Cleanups {
 
     /// Counts the pending cleanups that `close` must report. `began_after` is the last number before `close`. Later
     /// tries up to that number have their own warnings.
-    pub(super) fn unfinished(&self, began_after: u64) -> Unfinished {
-        let mut unfinished = Unfinished::default();
+    pub(super) fn unfinished(&self, began_after: u64) -> Leftovers {
+        let mut unfinished = Leftovers::default();
         for ((_, number), pending) in &locked(&self.0.list).pending {
             match (pending.stage, pending.kind) {
                 (Stage::LaterTries, CleanupKind::Other) => {}

@@ -4,7 +4,7 @@
 //! own, but in an outage these limits would add up, and exceed the grace period of the process. So the calls share one
 //! `op_timeout`, which begins with the oldest wait whose release or withdrawal is still pending.
 
-use super::cleanups::{Cleanups, Unfinished};
+use super::cleanups::{Cleanups, Leftovers};
 use super::machine::FIRST_ANSWER;
 use super::store::Store;
 use crate::flow::limiter::Limiter;
@@ -181,8 +181,8 @@ impl Store {
         }
     }
 
-    fn report(&self, unfinished: &Unfinished) -> Result<()> {
-        let Unfinished { releases, others } = *unfinished;
+    fn report(&self, unfinished: &Leftovers) -> Result<()> {
+        let Leftovers { releases, others } = *unfinished;
         if others > 0 {
             tracing::warn!(
                 requests = others,
