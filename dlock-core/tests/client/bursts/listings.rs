@@ -27,8 +27,8 @@ async fn listing_of_running_jobs_leaves_a_renewal_enough_time() {
 
 /// A keep-alive bypasses the limiter, so it waits only for the requests that are on its connection.
 #[tokio::test(start_paused = true)]
-async fn listing_of_a_session_store_has_one_page_or_sixteen_reads_in_flight() {
-    for (has_pages, expected) in [(true, (LOCKS / 100, 1)), (false, (LOCKS, 16))] {
+async fn listing_of_a_session_store_has_two_pages_or_sixteen_reads_in_flight() {
+    for (has_pages, expected) in [(true, (LOCKS / 100, 2)), (false, (LOCKS, 16))] {
         let reads = Arc::new(Reads::default());
         let backend = SessionBackend::with_store(Crowded { has_pages, reads: reads.clone() }, LocksBuilder::OP_TIMEOUT);
         let locks: Vec<_> = backend.list("").try_collect().await.unwrap();
