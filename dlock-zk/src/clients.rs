@@ -7,8 +7,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex, OnceCell};
 use zookeeper_client::{Client, SessionState, StateWatcher};
 
-/// Beside a session for locks, the spare session stays for this long after its last use. That covers the requests with
-/// which a job starts or ends.
+/// Beside a session for locks, the spare session stays for this long after its last use.
 const IDLE: Duration = Duration::from_secs(2);
 
 pub(crate) struct Clients {
@@ -18,16 +17,20 @@ pub(crate) struct Clients {
     /// The servers allow this session timeout. It is their shortest, unless they allow less than the usual 4 s.
     pub(crate) shortest: OnceCell<Duration>,
     spare: Mutex<Option<Spare>>,
+    /// Each watch has a clone. A holder watches its own entry, so there is one while the client holds a lock.
+    pub(crate) watches: Arc<()>,
 }
 
 struct Spare {
     client: Arc<Client>,
     used_at: Moment,
+    /// Whether the session has written a note, as the beginning of a job's run does.
+    has_written: bool,
 }
 
 impl Spare {
     fn new(client: Client) -> Self {
-        Self { client: Arc::new(client), used_at: Clock::system().now() }
+        Self { client: Arc::new(client), used_at: Clock::system().now(), has_written: false }
     }
 
     fn lend(&mut self) -> Arc<Client> {
@@ -54,7 +57,8 @@ impl Clients {
     /// `first` has asked for the longest possible timeout, and becomes the spare session.
     pub(crate) fn new(settings: Settings, first: Client) -> Self {
         let longest = first.session_timeout();
-        Self { settings, longest, shortest: OnceCell::new(), spare: Mutex::new(Some(Spare::new(first))) }
+        let spare = Mutex::new(Some(Spare::new(first)));
+        Self { settings, longest, shortest: OnceCell::new(), spare, watches: Arc::default() }
     }
 
     pub(crate) fn root(&self) -> &str {
@@ -80,8 +84,18 @@ impl Clients {
         }
     }
 
+    /// Like [`spare`](Self::spare), but the session then stays while the client holds a lock. Otherwise, the end of a
+    /// job would need a new connection, and the job would run again if the server had no room for one.
+    pub(crate) async fn spare_for_writing(&self) -> Result<Arc<Client>> {
+        let client = self.spare().await?;
+        self.spare.lock().await.iter_mut().for_each(|spare| spare.has_written = true);
+        Ok(client)
+    }
+
     fn take_spare_if_idle_for(&self, time: Duration) -> Option<Spare> {
-        self.spare.try_lock().ok()?.take_if(|spare| spare.is_connected() && spare.is_idle_for(time))
+        let may_run_job = |spare: &Spare| spare.has_written && Arc::strong_count(&self.watches) > 1;
+        let is_unneeded = |spare: &mut Spare| spare.is_connected() && spare.is_idle_for(time) && !may_run_job(spare);
+        self.spare.try_lock().ok()?.take_if(is_unneeded)
     }
 
     /// Closes an unused spare session before a session for locks is opened. Otherwise, clients that start together

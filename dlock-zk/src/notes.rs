@@ -68,7 +68,7 @@ impl NoteStore for Notes {
 
     async fn swap_note(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<bool> {
         let Ok(version) = expected.map(|note| note.version.parse()).transpose() else { return Ok(false) };
-        let client = self.0.spare().await?;
+        let client = self.0.spare_for_writing().await?;
         let path = self.path(name);
         let options = self.0.settings.options(CreateMode::Persistent);
         loop {

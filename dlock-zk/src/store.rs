@@ -391,7 +391,13 @@ impl SessionStore for ZkStore {
         _: &Queue,
         entries: &[QueueEntry],
     ) -> Result<(BoxFuture<'static, ()>, Option<Queue>)> {
-        session.watch(self.clients.root(), &self.folder(key), entries).await
+        let counted = self.clients.watches.clone();
+        let (changed, queue) = session.watch(self.clients.root(), &self.folder(key), entries).await?;
+        let changed = async move {
+            let _counted = counted;
+            changed.await;
+        };
+        Ok((Box::pin(changed), queue))
     }
 
     fn can_watch_hand_over(&self) -> bool {

@@ -59,15 +59,18 @@ async fn twenty_five_clients_run_jobs_at_once_and_then_keep_one_connection_each(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn job_that_outlasts_the_session_for_notes_records_its_success() {
+async fn running_job_keeps_the_connection_for_its_outcome() {
     let server = start();
     let locks = connect(&server.url(), "").await.unwrap();
     let job = locks.job("report").once_for("1");
     let outcome = job.run(async |_| {
-        eventually("only the lock has a connection", async || connections(&server) == 1).await;
+        // An idle session for notes would be closed within three seconds.
+        tokio::time::sleep(Duration::from_secs(4)).await;
+        assert_eq!(connections(&server), 2);
         Ok::<_, dlock_core::Error>(())
     });
     assert_eq!(outcome.await.unwrap(), JobOutcome::Ran(()));
+    eventually("only the session for locks has a connection", async || connections(&server) == 1).await;
     let other = connect(&server.url(), "").await.unwrap();
     assert!(other.job("report").once_for("1").done().await.unwrap().is_some());
 }
