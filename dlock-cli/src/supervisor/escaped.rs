@@ -73,7 +73,7 @@ impl Escaped {
             }
             unvisited.extend(children);
         }
-        let helpers = helpers::find(&Vec::from_iter(&workers), &Vec::from_iter(&daemons), None);
+        let helpers = helpers::find(&Vec::from_iter(&workers), &Vec::from_iter(&daemons), helpers::Command::Returned);
         workers.retain(|worker| !helpers.contains(&worker.pid));
         workers
     }

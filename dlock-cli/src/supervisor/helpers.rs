@@ -15,10 +15,27 @@ const OF_GIT: [&str; 2] = ["credential-cache--daemon", "fsmonitor--daemon"];
 /// These programs only feed the daemon that reads their output. For any other writer, the daemon may be a logger.
 const FEEDERS: [&str; 4] = ["cat", "sleep", "tail", "yes"];
 
+/// These programs only pass their input on. Any other reader of a daemon's pipe may be the command's foreground work.
+const RELAYS: [&str; 7] = ["cat", "logger", "nc", "ncat", "socat", "ssh", "tee"];
+
+/// How far the job's command has got.
+#[derive(Clone, Copy)]
+pub(super) enum Command {
+    /// The command has ended by itself, so it waits for no pipeline.
+    Returned,
+    /// The command runs, or `dlock` has cut it short. `None` until it has started.
+    Unfinished(Option<Pid>),
+}
+
 /// Returns the helpers among `members`. `daemons` are the job's other descendants. Both lists have parents first.
 /// The `command` is always work, and so is a nested `dlock`, which may rely on the job's lock.
-pub(super) fn find(members: &[&Process], daemons: &[&Process], command: Option<Pid>) -> HashSet<Pid> {
-    let may_help = |member: &Process| Some(member.pid) != command && member.name != "dlock";
+pub(super) fn find(members: &[&Process], daemons: &[&Process], command: Command) -> HashSet<Pid> {
+    let is_command = |member: &Process| matches!(command, Command::Unfinished(Some(pid)) if pid == member.pid);
+    let may_help = |member: &Process| !is_command(member) && member.name != "dlock";
+    let may_relay = |member: &Process| {
+        let name = member.name.as_str();
+        matches!(command, Command::Returned) || RELAYS.contains(&name) || FEEDERS.contains(&name)
+    };
     let named = members.iter().filter(|member| may_help(member) && is_named(member));
     let mut helpers: HashSet<_> = named.map(|member| member.pid).collect();
     if members.is_empty() || (helpers.is_empty() && daemons.is_empty()) {
@@ -33,7 +50,7 @@ pub(super) fn find(members: &[&Process], daemons: &[&Process], command: Option<P
         rest.retain(|member| {
             let is_helper = helpers.contains(&member.process.pid)
                 || member.process.parent_id().is_some_and(|parent| helpers.contains(&parent))
-                || pipes.connect_to_daemon(member);
+                || (may_relay(member.process) && pipes.connect_to_daemon(member));
             if is_helper {
                 helpers.insert(member.process.pid);
                 pipes.logs.extend(member.outputs().cloned());

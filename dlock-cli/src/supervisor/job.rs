@@ -1,6 +1,6 @@
 //! [`Job`]: the processes that run under the lock, and the signals that they have received.
 
-use super::helpers;
+use super::helpers::{self, Command};
 use super::process::{Process, children};
 use super::sessions::{Role, Sessions};
 use super::witness::SeenWitness;
@@ -19,8 +19,9 @@ use std::fmt;
 #[derive(Debug)]
 pub(super) struct Job {
     root: Pid,
-    /// The command is never a helper. `None` until it has started.
-    command: Option<Pid>,
+    command: Command,
+    /// Whether `dlock` has begun to end the job.
+    is_cut_short: bool,
     /// The session of `dlock`. `None` if `/proc` is not available.
     session: Option<i32>,
     /// The job's further sessions.
@@ -84,7 +85,8 @@ impl Job {
         let session = Process::own().map(|own| own.session);
         Self {
             root,
-            command,
+            command: Command::Unfinished(command),
+            is_cut_short: false,
             session,
             sessions: Sessions::default(),
             witness: None,
@@ -105,6 +107,13 @@ impl Job {
     pub(super) fn members(&mut self) -> Vec<Member> {
         let (members, daemons) = self.look();
         let processes: Vec<_> = members.iter().filter_map(Member::process).collect();
+        if let Command::Unfinished(Some(command)) = self.command
+            && !self.is_cut_short
+            && !self.witness.is_some_and(SeenWitness::has_termination_signal)
+            && !processes.iter().any(|process| process.pid == command && !process.is_zombie)
+        {
+            self.command = Command::Returned;
+        }
         let found = helpers::find(&processes, &Vec::from_iter(&daemons), self.command);
         let (helpers, members): (Vec<_>, Vec<_>) = members
             .into_iter()
@@ -258,6 +267,7 @@ impl Job {
 
     /// Sends SIGKILL to all members. Call this until no member is left, because a member may fork during the call.
     pub(super) fn kill(&mut self) {
+        self.is_cut_short = true;
         self.with_members(|job, members| {
             job.signal_own_group(&members, Signal::KILL);
             job.signal(&members, Signal::KILL);
@@ -306,6 +316,7 @@ impl Job {
             _ => kill_process(target.id().0, signal),
         };
         if is_terminating(signal) || signal == Signal::KILL {
+            self.is_cut_short = true;
             self.sessions.keep_all();
         }
         // Errors other than `PERM` mean that the process has ended.

@@ -139,6 +139,28 @@ fn helper_survives_each_way_in_which_dlock_ends_a_command() {
 }
 
 #[test]
+fn foreground_work_that_reads_from_a_daemon_ends_with_the_lock() {
+    let reader = "{ echo $BASHPID >worker; echo ready >>$J; while read -r line; do :; done; }";
+    let cases = [
+        ("break", format!("{{ setsid -f ./daemon; }} | {reader}")),
+        ("signal", format!("setsid -w ./daemon | {reader}")),
+        ("break", format!("exec > >(tee copy); setsid -w ./daemon | {reader}")),
+    ];
+    let stores = cases.each_ref().map(|(_, rest)| with_job("echo >log", &format!("{rest}\necho after")));
+    let started = stores.each_ref().map(|store| run(store, 600, "--ttl 15s"));
+    for ((store, run), (end, rest)) in stores.iter().zip(started).zip(cases) {
+        store.wait_for("ready", SOON);
+        if end == "break" {
+            expect(store, "dlock break k", 0, "");
+        } else {
+            terminate(&run);
+        }
+        finish(run);
+        wait_until(&rest, SOON, || !is_running(store, "worker"));
+    }
+}
+
+#[test]
 fn entry_of_a_crontab_runs_again_while_its_helpers_live() {
     let stores = [TEE, HELPERS[4], HELPERS[6]].map(|helper| with_job(helper, ""));
     let crontab = named("a", "if [ -e helper ]; then echo ran again >>$J; else bash job; fi");
