@@ -49,7 +49,8 @@ def _running_items() -> list[dict[str, object]]:
     # In Python 3.11, a collection during `_current_frames` can deadlock the interpreter.
     collects = gc.isenabled()
     try:
-        gc.disable()
+        if collects:
+            gc.disable()
         return [
             dict(getattr(frame.f_locals.get("self"), "__dict__", {}))
             for innermost in sys._current_frames().values()
