@@ -59,7 +59,9 @@ impl Supervisor {
         let has_work = members.iter().any(Member::is_work);
         if std::mem::replace(&mut exit.has_work, has_work) != has_work {
             // This precedes the report of the exit, so that a signal between the two can't seem to interrupt work.
-            self.reports.insert(0, Report::WorkLeft(has_work));
+            // But it follows the report of a signal, which may have ended the work.
+            let signal = self.reports.iter().position(|report| matches!(report, Report::Signalled));
+            self.reports.insert(signal.map_or(0, |at| at + 1), Report::WorkLeft(has_work));
         }
         if !members.is_empty() {
             exit.empty_since = None;
