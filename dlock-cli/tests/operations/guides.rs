@@ -48,11 +48,12 @@ fn recipe_for_migrations_runs_once_and_leaves_the_schema_empty() {
 fn steps_of_a_move_keep_a_job_done_and_the_tokens_growing() {
     let store = TestStore::local();
     let new = format!("local:{}", store.path("new.db").display());
-    let local =
-        |text| script_with(text).replace("redis://old.internal", &store.url).replace("etcd://new.internal", &new);
+    // These clients have no prefix.
+    let script = |text| script_with(text).replace(" --prefix shop", "");
+    let local = |text| script(text).replace("redis://old.internal", &store.url).replace("etcd://new.internal", &new);
     let token = "dlock run k -c 'echo $DLOCK_TOKEN >>$J'";
     let job = "dlock run --once-for 1 job -- true";
-    expect(&store, &format!("{token} && {job} && {}", local("dlock move redis")), 0, "3. Roll out");
+    expect(&store, &format!("{token} && {job} && {}", local("dlock move --prefix")), 0, "3. Roll out");
 
     let offset = Steps::of(&store.url, &new).new.rsplit_once('=').unwrap().1.to_owned();
     let steps = local("--switch").replace("=N", &format!("={offset}"));
