@@ -57,6 +57,7 @@ groups:
           summary: "The work keeps failing for {{ $value }} of the shards {{ $labels.key }}"
           description: "`dlock shards KEY` names them, and the replicas whose logs have the errors."
       - alert: DlockFleetVanished
+        # Leave out the fleets that stop on purpose, for example with {key!="nightly"}.
         # The series end if the exporter restarts. Unless it can't read the store, that also means no replica.
         expr: >-
           max_over_time(dlock_store_fleet_replicas[1d]) > 0
