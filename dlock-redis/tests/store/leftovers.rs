@@ -318,10 +318,12 @@ async fn locks_are_renewed_and_released_without_free_memory() {
     let ttl = Duration::from_secs(3);
     let exclusive = locks.lock("k").ttl(ttl).acquire().await.unwrap();
     let shared = locks.lock("s").shared().ttl(ttl).acquire().await.unwrap();
+    // A request that shares its script with a renewal could pass, because the server checks only the first write.
+    let other = client(&server).await;
     let () = raw.del("{k}\tfence").unwrap();
     let () = redis::cmd("CONFIG").arg(&["SET", "maxmemory", "1"]).query(&mut raw).unwrap();
     tokio::time::sleep(ttl).await;
-    assert_eq!(locks.lock("other").acquire().await.unwrap_err().kind(), ErrorKind::Unavailable);
+    assert_eq!(other.lock("other").acquire().await.unwrap_err().kind(), ErrorKind::Unavailable);
     let token = exclusive.token();
     exclusive.release().await.unwrap();
     shared.release().await.unwrap();
