@@ -19,7 +19,7 @@ const FEEDERS: [&str; 4] = ["cat", "sleep", "tail", "yes"];
 const RELAYS: [&str; 7] = ["cat", "logger", "nc", "ncat", "socat", "ssh", "tee"];
 
 /// How far the job's command has got.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub(super) enum Command {
     /// The command has ended by itself, so it waits for no pipeline.
     Returned,
