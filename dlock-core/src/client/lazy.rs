@@ -19,13 +19,15 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
 type Connected = Result<Arc<dyn LockBackend>>;
+type Connect = Box<dyn Fn() -> BoxFuture<Connected> + Send + Sync>;
 
 /// Clones refer to the same connection.
 #[derive(Clone)]
 pub(crate) struct LazyBackend(Arc<LazyState>);
 
 struct LazyState {
-    connect: Box<dyn Fn() -> BoxFuture<Connected> + Send + Sync>,
+    /// `None` if the backend was connected from the start.
+    connect: Option<Connect>,
     attempt: SharedAttempt<Connected>,
     /// Unlike a mutex, a reader in another thread can't block a forked child.
     connection: RwLock<Connection>,
@@ -64,6 +66,10 @@ impl Abilities {
 impl LazyBackend {
     /// The future of `connect` must have a time limit.
     pub(crate) fn new(name: &'static str, connect: impl Fn() -> BoxFuture<Connected> + Send + Sync + 'static) -> Self {
+        Self::unconnected(name, Some(Box::new(connect)))
+    }
+
+    fn unconnected(name: &'static str, connect: Option<Connect>) -> Self {
         let abilities = Abilities {
             name,
             capabilities: Capabilities::BASE,
@@ -73,12 +79,12 @@ impl LazyBackend {
             longest_parking: Duration::ZERO,
         };
         let connection = RwLock::new(Connection { backend: None, abilities, has_connected: false, is_closed: false });
-        Self(Arc::new(LazyState { connect: Box::new(connect), attempt: SharedAttempt::default(), connection }))
+        Self(Arc::new(LazyState { connect, attempt: SharedAttempt::default(), connection }))
     }
 
     /// Wraps a backend that is already connected.
     pub(crate) fn of(backend: Arc<dyn LockBackend>) -> Self {
-        let this = Self::new(backend.name(), || std::future::ready(Err(Error::closed())).boxed());
+        let this = Self::unconnected(backend.name(), None);
         this.keep(&backend);
         this
     }
@@ -115,10 +121,9 @@ impl LazyBackend {
         if let Some(backend) = self.backend() {
             return Ok(backend);
         }
-        if self.read().is_closed {
-            return Err(Error::closed());
-        }
-        let backend = self.0.attempt.reuse(Result::is_ok, || without_panic((self.0.connect)())).await?;
+        let is_closed = self.read().is_closed;
+        let (Some(connect), false) = (&self.0.connect, is_closed) else { return Err(Error::closed()) };
+        let backend = self.0.attempt.reuse(Result::is_ok, || without_panic(connect())).await?;
         if self.keep(&backend) {
             return Ok(backend);
         }
@@ -256,6 +261,9 @@ impl NoteStore for LazyBackend {
 
 impl fmt::Debug for LazyBackend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let (None, Some(backend)) = (&self.0.connect, self.backend()) {
+            return backend.fmt(f);
+        }
         f.debug_struct("LazyBackend").field("store", &self.name()).field("is_connected", &self.is_connected()).finish()
     }
 }
