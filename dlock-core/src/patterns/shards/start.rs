@@ -72,23 +72,28 @@ impl Start {
         });
         self.suspects.retain_mut(|suspect| suspect.stays_silent(holders));
         let has_namesake = self.suspects.iter().any(|suspect| suspect.is_namesake);
-        if self.joined_at.is_none() {
-            // One mark is no loop: the replacement of a crashed replica joins immediately.
-            let may_be_in_loop = has_namesake || self.suspects.len() > 1;
-            let is_needed = members(holders).iter().all(|member| member.count < self.count);
-            if !may_be_in_loop || is_needed || now.since(*began) >= ttl {
-                self.joined_at = Some(now);
-                self.suspects.clear();
-            }
-        }
         let is_later_start = |holder: &HolderInfo| match Label::of(holder) {
             Some((id, Label::Start { .. })) => id != self.id && !earlier.contains(&holder.id),
             _ => false,
         };
+        let has_later_start = holders.iter().any(is_later_start);
+        if self.joined_at.is_none() {
+            // One mark is no loop: the replacement of a crashed replica joins immediately.
+            let may_be_in_loop = has_namesake || self.suspects.len() > 1;
+            let is_needed = members(holders).iter().all(|member| member.count < self.count);
+            let is_silent = |holder: &HolderInfo| self.suspects.iter().any(|suspect| suspect.lease == holder.id);
+            let is_member = |holder: &&HolderInfo| matches!(Label::of(holder), Some((_, Label::Member { .. })));
+            // Otherwise, all living replicas could wait for a dead one. A replica in a loop never sees its successor.
+            let is_first_alive = has_later_start && holders.iter().filter(is_member).all(is_silent);
+            if !may_be_in_loop || is_needed || is_first_alive || now.since(*began) >= ttl {
+                self.joined_at = Some(now);
+                self.suspects.clear();
+            }
+        }
         // While the replica waits for a namesake, its mark delays only further namesakes.
         if self.joined_at.is_some() || !has_namesake {
             let is_old = self.joined_at.is_some_and(|joined| now.since(joined) >= ttl);
-            self.is_marked = self.is_marked && !is_old && !holders.iter().any(is_later_start);
+            self.is_marked = self.is_marked && !is_old && !has_later_start;
         }
     }
 }

@@ -337,6 +337,24 @@ fn living_namesake_joins_within_two_ttls_and_leaves_no_shard_ownerless() {
 }
 
 #[test]
+fn namesakes_of_a_crashed_replica_do_not_all_wait_for_it() {
+    for (store, seed) in STORES.into_iter().zip(seeds(3)) {
+        with_seed(seed, || {
+            let settings = Settings { store, count: 16, ttl: SECOND * 30, max_hold: None };
+            let run = Run::start(settings, &["same"; 3], 0);
+            run.fleet.crash(&run.bad);
+            let successors = [0, 1].map(|index| {
+                run.fleet.resign(&run.healthy[index]);
+                run.fleet.pass(SECOND);
+                run.fleet.start("same")
+            });
+            let is_at_work = || successors.iter().any(|replica| !replica.shards.owned().is_empty());
+            assert!(run.fleet.passes_until(SECOND * 5, is_at_work));
+        });
+    }
+}
+
+#[test]
 fn replicas_that_start_in_quick_succession_do_not_wait() {
     let names: Vec<_> = (0..12).map(|number| format!("pod-{number}")).collect();
     for (store, seed) in STORES.into_iter().cycle().zip(seeds(6)) {
