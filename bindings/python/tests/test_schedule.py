@@ -69,7 +69,7 @@ def test_run_that_quits_at_stop_is_taken_over(url: str, caplog: pytest.LogCaptur
     assert "Traceback" not in caplog.text
 
 
-def test_async_work_sees_the_stop_and_its_return_is_a_success(memory: dlocks.Locks) -> None:
+def test_async_work_sees_the_stop_and_its_return_is_an_interruption(memory: dlocks.Locks) -> None:
     job = memory.job("k", once_for="1")
 
     async def main() -> None:
@@ -84,7 +84,7 @@ def test_async_work_sees_the_stop_and_its_return_is_a_success(memory: dlocks.Loc
         await spawned.stop_async()
 
     asyncio.run(main())
-    assert states(job) == ["succeeded"]
+    assert states(job) == ["cancelled"]
 
 
 def test_paused_job_raises_until_it_is_resumed(memory: dlocks.Locks) -> None:
