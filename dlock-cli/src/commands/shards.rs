@@ -172,9 +172,9 @@ fn cause(shard: &FleetShard) -> String {
             let names: Vec<_> = shard.fails_on.iter().map(|name| format!("{name:?}")).collect();
             format!("the work keeps failing on {}, whose log has the error; now held by {owner}", names.join(", "))
         }
-        ShardState::Stuck => format!("{owner} has left or hangs, and {planned} waits; restart {owner} if it hangs"),
+        ShardState::Stuck => format!("{owner} seems to hang, and {planned} waits; restart {owner}"),
         ShardState::Ownerless => {
-            format!("the share of {planned}, which has crashed, hangs, or backs off after an error")
+            format!("the share of {planned}, which has not taken it over yet; if that lasts, read its log")
         }
         ShardState::Moving if shard.owner.is_none() => format!("to {planned}"),
         ShardState::Moving | ShardState::Owned => format!("from {owner} to {planned}"),

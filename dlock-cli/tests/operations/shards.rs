@@ -128,7 +128,7 @@ fn replica_whose_runtime_is_blocked_is_named() {
     });
     shown(&store, &["orders"], 1, "orders: NO REPLICA");
     let _healthy = replica(&store, "orders", "good");
-    shown(&store, &["orders"], 1, "STUCK: shards 0 1 2 3 4 5 6 7; \"blocked\" has left or hangs");
+    shown(&store, &["orders"], 1, "STUCK: shards 0 1 2 3 4 5 6 7; \"blocked\" seems to hang");
 }
 
 #[test]

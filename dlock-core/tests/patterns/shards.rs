@@ -2,6 +2,7 @@
 
 use crate::support::{Hooked, SECOND, Step, builder, client, expect_empty};
 use crate::{events, pass, with_time};
+use dlock_core::__private::{Fleets, ShardState};
 use dlock_core::backend::locked;
 use dlock_core::memory::Memory;
 use dlock_core::{Clock, Error, ErrorKind, FencingToken, Held, Locks, Shards, SpawnedShards};
@@ -297,6 +298,30 @@ async fn work_that_ignores_a_move_or_a_resignation_is_dropped_at_the_limit() {
     assert!(matches!(&events::warnings()[..], [warning] if warning.contains("has not returned in time")));
     fleet.pass(1).await;
     assert_eq!(fleet.shares(4), [4]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn replica_that_leaves_after_a_long_batch_is_not_stuck() {
+    let mut fleet = Fleet::new();
+    let slow = fleet.shards(2).spawn("slow", |_, _| pending());
+    fleet.pass(1).await;
+    let left = tokio::spawn(async move { slow.resign_within(100 * SECOND).await });
+    fleet.join("next", 2);
+    fleet.pass(90).await;
+
+    let operator = client(&fleet.memory);
+    let mut fleets = Fleets::default();
+    for lock in operator.list("").try_collect::<Vec<_>>().await.unwrap() {
+        fleets.add(&lock);
+    }
+    let shown = fleets.describe(std::time::SystemTime::now() + 90 * SECOND).remove(0);
+    assert_eq!(Vec::from_iter(shown.shards.iter().map(|shard| shard.state)), [ShardState::Moving; 2]);
+    assert_eq!(Vec::from_iter(shown.replicas.iter().map(|replica| &replica.name)), ["next"]);
+
+    fleet.pass(12).await;
+    left.await.unwrap().unwrap();
+    assert_eq!(fleet.shares(2), [2]);
+    assert_eq!(operator.inspect("orders/dlock-members").await.unwrap().holders.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -75,7 +75,8 @@ pub enum ShardState {
     Owned,
     /// The owner must pass the shard on.
     Moving,
-    /// The owner is no longer a member, but has kept the next owner waiting for longer than a move may take by default.
+    /// The owner shows no sign of life but its lease, and has kept the next owner waiting for longer than a move may
+    /// take by default.
     Stuck,
     /// Nobody holds the shard.
     Ownerless,
@@ -138,6 +139,7 @@ impl FleetLocks {
         let mut replicas = BTreeMap::new();
         let mut names = BTreeMap::new();
         let mut starts = BTreeMap::new();
+        let mut leaving = Vec::new();
         for holder in &self.members {
             match Label::of(holder) {
                 Some((id, Label::Member { count, name })) => {
@@ -149,6 +151,7 @@ impl FleetLocks {
                     replicas.insert(id, replica);
                 }
                 Some((id, Label::Start { name })) => drop(starts.insert(id, label::unescape(name))),
+                Some((_, Label::Leaves { name })) => leaving.push(comparable(name)),
                 Some((_, Label::Failed(_))) | None => {}
             }
         }
@@ -168,9 +171,9 @@ impl FleetLocks {
             let is_in_place = owner.is_some() && owner.map(comparable) == plan.get(shard).map(|id| names[id]);
             let waiters = || self.shards.get(&shard).and_then(|lock| lock.waiters.as_ref()).into_iter().flatten();
             let wait = waiters().filter_map(|waiter| now.duration_since(waiter.since?).ok()).max();
-            let is_member = |owner| names.values().any(|name| *name == comparable(owner));
+            let is_alive = |owner| names.values().chain(&leaving).any(|name| *name == comparable(owner));
             let state = match owner {
-                Some(owner) if wait > Some(Shards::MOVE_WITHIN) && !is_member(owner) => ShardState::Stuck,
+                Some(owner) if wait > Some(Shards::MOVE_WITHIN) && !is_alive(owner) => ShardState::Stuck,
                 _ if !fails_on.is_empty() => ShardState::Failing,
                 None => ShardState::Ownerless,
                 // Between namesakes, only the waiter shows a move.

@@ -5,6 +5,8 @@
 //! - A replica whose work keeps failing has a further lease for each affected block of 256 shards, with the label
 //!   `ID failed FIRST DIGITS`. Each hex digit stands for four shards, and its lowest bit for the first of them.
 //! - A replica that has just [started](super::start) has a lease with the label `ID starts NAME`. The plan ignores it.
+//! - A replica that has left, and takes long to finish its batches, has a lease with the label `ID leaves NAME`. Only
+//!   operators read it.
 
 use super::Shards;
 use super::plan::Member;
@@ -23,6 +25,7 @@ pub(super) enum Label<'a> {
     Member { count: usize, name: &'a str },
     Failed(Vec<usize>),
     Start { name: &'a str },
+    Leaves { name: &'a str },
 }
 
 impl<'a> Label<'a> {
@@ -33,16 +36,18 @@ impl<'a> Label<'a> {
         let label = match (word, word.parse()) {
             ("failed", _) => Self::Failed(failed_shards(rest)?),
             ("starts", _) => Self::Start { name: rest },
+            ("leaves", _) => Self::Leaves { name: rest },
             (_, Ok(count @ 1..=Shards::MAX_COUNT)) => Self::Member { count, name: rest },
             _ => return None,
         };
         Some((u64::from_str_radix(id, 16).ok()?, label))
     }
 
+    /// The name of a replica that is in the plan, or wants to be.
     pub(super) fn name(&self) -> Option<&'a str> {
         match *self {
             Self::Member { name, .. } | Self::Start { name } => Some(name),
-            Self::Failed(_) => None,
+            Self::Failed(_) | Self::Leaves { .. } => None,
         }
     }
 }
@@ -59,6 +64,10 @@ pub(super) fn member_label(id: u64, count: usize, name: &str) -> String {
 
 pub(super) fn start_label(id: u64, name: &str) -> String {
     format!("{id:016x} starts {name}")
+}
+
+pub(super) fn leave_label(id: u64, name: &str) -> String {
+    format!("{id:016x} leaves {name}")
 }
 
 pub(super) fn failure_labels(id: u64, failed: &BTreeSet<usize>) -> Vec<String> {
@@ -81,7 +90,7 @@ pub(super) fn members(holders: &[HolderInfo]) -> Vec<Member> {
         match label {
             Label::Member { count, .. } => drop(counts.insert(id, count)),
             Label::Failed(shards) => failures.entry(id).or_default().extend(shards),
-            Label::Start { .. } => {}
+            Label::Start { .. } | Label::Leaves { .. } => {}
         }
     }
     counts
@@ -138,7 +147,7 @@ mod tests {
         let labels =
             ["", "host pid 7 dlock", "1ab", "1ab 0 a", "1ab 4097 a", "1ab failed 0 f", "1ab failed x", "é é é"];
         assert_eq!(members(&holders(&labels)), []);
-        assert_eq!(members(&holders(&["1ab starts 8"])), []);
+        assert_eq!(members(&holders(&["1ab starts 8", "1ab leaves 8"])), []);
     }
 
     #[test]

@@ -1,11 +1,11 @@
 //! [`Replica`]: the task that follows the plan. It has a candidate for each shard of its share.
 
-use super::Shards;
-use super::labels::{failure_labels, member_label, members, start_label};
+use super::labels::{failure_labels, leave_label, member_label, members, start_label};
 use super::members::Membership;
 use super::plan::{Member, owners};
 use super::start::Start;
 use super::work::ShardWork;
+use super::{POLL, Shards};
 use crate::backend::random_id;
 use crate::patterns::background::Control;
 use crate::patterns::election::log_resignation;
@@ -13,6 +13,7 @@ use crate::{Candidate, Error, ErrorKind, Held, HolderInfo, Moment, Result};
 use futures_util::future::{join, join_all};
 use futures_util::{FutureExt, TryFutureExt};
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,11 +70,18 @@ where
         let limit = if served.is_ok() { Duration::MAX } else { self.shards.move_within };
         let candidates = std::mem::take(&mut self.candidates).into_values();
         let resignations = join_all(candidates.map(|candidate| self.resign(candidate, limit)));
-        // The other replicas queue for the shards while the work finishes its batches.
-        let (resigned, left) = join(resignations, self.membership.leave()).await;
-        self.moves.close();
-        self.moves.wait().await;
-        [served].into_iter().chain(resigned).chain([left]).collect()
+        let finish = async {
+            // The other replicas queue for the shards while the work finishes its batches.
+            let (resigned, left) = join(resignations, self.membership.leave()).await;
+            self.moves.close();
+            self.moves.wait().await;
+            [served].into_iter().chain(resigned).chain([left]).collect()
+        };
+        tokio::select! {
+            biased;
+            finished = finish => finished,
+            never = Box::pin(mark_slow_leave(self.shards, leave_label(self.id, self.name))) => match never {},
+        }
     }
 
     async fn follow_members(&mut self) -> Result<()> {
@@ -179,5 +187,25 @@ where
         };
         // The client was closed while the candidate waited for its shard.
         resign.or_else(async |error| if error.kind() == ErrorKind::Closed { Ok(()) } else { Err(error) })
+    }
+}
+
+/// Lets operators tell a replica that finishes long batches from one that hangs. Dropping the future ends the lease.
+async fn mark_slow_leave(shards: &Shards, label: String) -> Infallible {
+    let clock = shards.election.locks.clock();
+    clock.sleep(Shards::MOVE_WITHIN / 2).await;
+    let mut mark = Membership::new(shards);
+    let heartbeat = mark.heartbeat();
+    let announce = async {
+        loop {
+            // The mark protects nothing, so a failure only calls for another try.
+            let _ = mark.announce(std::slice::from_ref(&label)).await;
+            clock.sleep(POLL).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        never = heartbeat => never,
+        never = announce => never,
     }
 }
