@@ -4,6 +4,7 @@ use crate::connections::prepared::Prepared;
 use crate::connections::shared_pool::Precondition;
 use crate::error::Obstacle;
 use crate::statements::reply::Reply;
+use crate::statements::rows::{Fields, Rows};
 use crate::statements::table_name::TableName;
 use crate::statements::{Arg, Query, Statements, Terms};
 use crate::url::target::{Endpoint, Target};
@@ -75,6 +76,8 @@ pub trait Dialect: Database {
     fn create_fences(table: &str) -> String;
 
     fn query(sql: &str, args: &[Arg<'_>]) -> Query;
+
+    fn rows(rows: &[Fields<'_>]) -> Rows;
 
     /// A cheaper form of the query for a connection that keeps its session.
     fn prepared(_sql: &str, _args: &[Arg<'_>]) -> Option<Prepared> {

@@ -14,6 +14,7 @@ use crate::error::{Caller, Obstacle, autocommit_is_off};
 use crate::lock_table::LockTable;
 use crate::schema::{VERSION, fences_beside};
 use crate::statements::reply::{Reply, fetch};
+use crate::statements::rows::{Fields, Rows};
 use crate::statements::table_name::TableName;
 use crate::statements::{Arg, GateStatements, NOT_IDLE, PAGE, Query, Statements, Terms, in_text};
 use crate::url::target::{Endpoint, Target};
@@ -411,6 +412,10 @@ impl Dialect for MySql {
 
     fn query(sql: &str, args: &[Arg<'_>]) -> Query {
         AssertSqlSafe(in_text(&waits::with_hints(sql), args, literal))
+    }
+
+    fn rows(rows: &[Fields<'_>]) -> Rows {
+        Rows::json(rows)
     }
 
     async fn send(connection: &mut MySqlConnection, query: Query) -> sqlx::Result<Reply> {

@@ -1,17 +1,17 @@
 //! The reads and writes of notes that gather share statements, as those of locks do.
 
 use crate::batch::outcome::{Versions, WriteOutcome, write_outcomes};
-use crate::batch::{json_rows, note_refusal, parts};
+use crate::batch::{note_refusal, parts};
 use crate::dialect::Dialect;
 use crate::error::{driver_error, is_locked, no_row};
 use crate::lock_table::LockTable;
 use crate::statements::Arg;
-use crate::statements::columns::{Columns, WrittenRow};
+use crate::statements::columns::Columns;
 use crate::statements::reply::Row;
+use crate::statements::rows::Fields;
 use dlock_core::__private::Batchable;
 use dlock_core::{Clock, Effect, Error, ErrorKind, Moment, Result};
 use futures_util::future::join_all;
-use serde_json::{Value, json};
 use std::collections::HashMap;
 
 /// The version and the text of a row, if it exists.
@@ -33,8 +33,8 @@ pub(super) struct Write {
 }
 
 impl Read {
-    fn json(&self) -> Value {
-        json!({ "name": self.key })
+    fn fields(&self) -> Fields<'_> {
+        Fields::named(&self.key)
     }
 
     async fn alone<DB: Dialect>(&self, table: &LockTable<DB>) -> Result<Stored> {
@@ -46,7 +46,7 @@ impl Read {
 }
 
 impl Write {
-    fn json(&self) -> WrittenRow<'_> {
+    fn fields(&self) -> Fields<'_> {
         Columns::default().into_row(&self.row.key, self.expected, self.next, self.text.clone())
     }
 
@@ -68,9 +68,9 @@ impl Write {
 
 async fn read_together<DB: Dialect>(table: &LockTable<DB>, reads: Vec<&Read>) -> Result<Vec<Stored>> {
     let answer_by = reads.iter().map(|read| read.answer_by).max().unwrap_or(Moment::MAX);
-    let names = json_rows(reads.iter().map(|read| read.json()));
+    let names = DB::rows(&Vec::from_iter(reads.iter().map(|read| read.fields())));
     let _turn = table.note_turns.wait(&Clock::system(), answer_by).await;
-    let reply = table.run(&table.sql.read_many, &[Arg::Text(&names)], answer_by).await;
+    let reply = table.run(&table.sql.read_many, &names.args(), answer_by).await;
     let reply = reply.inspect_err(|error| note_refusal(table, error))?;
     let rows: HashMap<_, _> = reply.rows.iter().map(|row| (row.key.as_deref(), row)).collect();
     let find = |read: &Read| rows.get(&Some(read.key.as_bytes())).map(|row| row.version.zip(row.record.clone()));
@@ -80,9 +80,9 @@ async fn read_together<DB: Dialect>(table: &LockTable<DB>, reads: Vec<&Read>) ->
 async fn write_together<DB: Dialect>(table: &LockTable<DB>, writes: &[Write]) -> Result<Vec<WriteOutcome>> {
     let answer_by = writes.iter().map(|write| write.row.answer_by).max().unwrap_or(Moment::MAX);
     let statement = if writes[0].expected.is_some() { &table.sql.update_many } else { &table.sql.insert_many };
-    let rows = json_rows(writes.iter().map(Write::json));
+    let rows = DB::rows(&Vec::from_iter(writes.iter().map(Write::fields)));
     let turn = table.note_turns.wait(&Clock::system(), answer_by).await;
-    let reply = table.write(statement, &[Arg::Text(&rows)], answer_by).await;
+    let reply = table.write(statement, &rows.args(), answer_by).await;
     drop(turn);
     let affected = match reply.inspect_err(|error| note_refusal(table, error)) {
         Ok(reply) => reply.affected,
@@ -145,7 +145,7 @@ impl<DB: Dialect> Batchable<LockTable<DB>> for Read {
     }
 
     async fn send(table: &LockTable<DB>, reads: Vec<Self>) -> Vec<Result<Stored>> {
-        let parts: Vec<_> = parts(table, &reads, Self::json).into_iter().map(|part| read_part(table, part)).collect();
+        let parts: Vec<_> = parts(table, &reads, Self::fields).into_iter().map(|part| read_part(table, part)).collect();
         join_all(parts).await.into_iter().flatten().collect()
     }
 }
@@ -159,7 +159,8 @@ impl<DB: Dialect> Batchable<LockTable<DB>> for Write {
     }
 
     async fn send(table: &LockTable<DB>, writes: Vec<Self>) -> Vec<Result<Option<bool>>> {
-        let parts: Vec<_> = parts(table, &writes, Self::json).into_iter().map(|part| write_part(table, part)).collect();
+        let parts: Vec<_> =
+            parts(table, &writes, Self::fields).into_iter().map(|part| write_part(table, part)).collect();
         join_all(parts).await.into_iter().flatten().collect()
     }
 }

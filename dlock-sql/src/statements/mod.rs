@@ -4,6 +4,7 @@
 pub(crate) mod columns;
 pub(crate) mod inbox;
 pub(crate) mod reply;
+pub(crate) mod rows;
 pub(crate) mod swap;
 pub(crate) mod table_name;
 
@@ -50,13 +51,12 @@ pub struct Statements {
     pub update: String,
     /// Appends to the inbox of a record, and returns the row if it has done so. Arguments: key, post.
     pub post: String,
-    /// Updates many locks, but skips rows that other transactions have locked. Argument: a JSON array with one object
-    /// per lock.
+    /// Updates many locks, but skips rows that other transactions have locked. Arguments: [`rows::Rows`].
     pub update_many: String,
     /// Inserts many rows. If a key already has a row, the statement skips that key or inserts nothing. Takes the same
-    /// argument as `update_many`.
+    /// arguments as `update_many`.
     pub insert_many: String,
-    /// Returns one row for each key in the argument, which is the same as that of `update_many`.
+    /// Returns one row for each key in the arguments, which are the same as those of `update_many`.
     pub read_many: String,
     /// Returns the locks whose keys begin with the argument. If no lock matches, returns one row in which the lock's
     /// columns are NULL.
@@ -95,8 +95,8 @@ pub struct GateStatements {
     /// Like `look`, but only tests the gate. The row has a token if the gate is open.
     pub take: String,
     /// Like `take` for up to `MAX_TAKES` keys, with one row for each. It skips rows that other transactions have
-    /// locked, and inserts in the order of the keys, so two such statements can't wait for each other. Argument: a
-    /// JSON array with one object per take.
+    /// locked, and inserts in the order of the keys, so two such statements can't wait for each other. Arguments:
+    /// [`rows::Rows`].
     pub take_many: String,
     /// Waits until no other transaction has locked the row. It has the arguments of `look`.
     pub await_row: String,

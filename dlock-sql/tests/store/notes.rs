@@ -37,3 +37,20 @@ async fn hundred_notes_need_few_statements_and_an_outdated_write_fails_alone() {
         assert_eq!(read(&names[8]).await.text, text(&names[8], 2));
     }
 }
+
+#[tokio::test]
+async fn no_text_reaches_another_row_of_its_statement() {
+    const FORGERY: &str = "x\u{1d}\u{1d}\u{1d}1\u{1e}forged\u{1f}note\u{1d}\u{1d}1\u{1d}x\u{1d}\u{1d}\u{1d}1";
+    for server in Server::both() {
+        let backend = connect_backend(&format!("{}?create=true&{PATIENT}", server.url())).await.unwrap();
+        let notes = backend.notes().unwrap();
+        let name = |number: usize| LockKey::new(format!("note/{number}")).unwrap();
+        let text = |number: usize| if number % 2 == 1 { FORGERY } else { "plain" };
+        let writes = (0..50).map(async |number| notes.swap_note(&name(number), None, text(number)).await.unwrap());
+        assert_eq!(join_all(writes).await, [true; 50]);
+        for number in (0..50).step_by(2) {
+            assert_eq!(notes.read_note(&name(number)).await.unwrap().unwrap().text, "plain");
+        }
+        assert!(notes.read_note(&LockKey::new("forged").unwrap()).await.unwrap().is_none());
+    }
+}
