@@ -10,6 +10,8 @@ use zookeeper_client::{Client, SessionState, StateWatcher};
 /// Beside a session for locks, the spare session stays for this long after its last use.
 const IDLE: Duration = Duration::from_secs(2);
 
+const LOOK_FOR_ROOM_EVERY: Duration = Duration::from_millis(10);
+
 pub(crate) struct Clients {
     pub(crate) settings: Settings,
     /// The longest session timeout that the servers allow.
@@ -98,12 +100,18 @@ impl Clients {
         self.spare.try_lock().ok()?.take_if(is_unneeded)
     }
 
-    /// Closes an unused spare session before a session for locks is opened. Otherwise, clients that start together
-    /// would need twice their share of the server's `maxClientCnxns`.
-    pub(crate) async fn make_room(&self) {
-        if let Some(spare) = self.take_spare_if_idle_for(Duration::ZERO) {
-            let clock = Clock::system();
-            clock.timeout_at(clock.now() + self.settings.op_timeout / 10, spare.close()).await;
+    /// Closes the spare session as soon as its requests have ended, while a session for locks is opened. Otherwise,
+    /// clients that start together could fill the server's `maxClientCnxns` with spare sessions, and none could go on.
+    pub(crate) async fn make_room(clients: Weak<Self>) {
+        let clock = Clock::system();
+        let began = clock.now();
+        let is_done = |clients: Arc<Self>| {
+            let lacks_spare = || clients.spare.try_lock().is_ok_and(|spare| spare.is_none());
+            let is_late = clock.now().since(began) > clients.settings.op_timeout / 2;
+            clients.take_spare_if_idle_for(Duration::ZERO).is_some() || lacks_spare() || is_late
+        };
+        while !clients.upgrade().is_none_or(is_done) {
+            clock.sleep(LOOK_FOR_ROOM_EVERY).await;
         }
     }
 

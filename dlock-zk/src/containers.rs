@@ -40,6 +40,11 @@ impl Containers {
         }
     }
 
+    /// Whether this client has created the folder, and has not seen it go.
+    pub(crate) fn has(&self, folder: &str) -> bool {
+        locked(&self.0).contains_key(folder)
+    }
+
     /// Notes that the client has deleted this node.
     pub(crate) fn left(&self, node: &str) {
         if let Some((folder, _)) = node.rsplit_once('/') {

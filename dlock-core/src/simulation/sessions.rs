@@ -29,8 +29,17 @@ pub(super) struct Server {
     entries: Vec<StoredEntry>,
     /// The id and the session of each entry that was ever added, by its key and label.
     added: BTreeMap<(LockKey, String), Vec<(HolderId, i64)>>,
+    last_additions: SharedAdditions,
     pub(super) hand_overs: HandOvers,
     pub(super) sightings: Vec<Sighting>,
+}
+
+/// The entries of free locks that a session has added in consecutive writes. They count as one transaction (rule Q3).
+#[derive(Debug, Default)]
+struct SharedAdditions {
+    session: i64,
+    first_write: i64,
+    last_write: i64,
 }
 
 #[derive(Debug)]
@@ -127,6 +136,17 @@ impl Server {
         added.push((entry.id.clone(), session));
     }
 
+    /// So different locks get the same token, and the order of a session's tokens says nothing across locks.
+    fn revision_for(&mut self, session: i64, key: &LockKey) -> i64 {
+        let is_free = self.entries.iter().all(|stored| stored.key != *key);
+        let last = &mut self.last_additions;
+        if self.is_like_consul || !is_free || last.session != session || last.last_write + 1 != self.revision {
+            *last = SharedAdditions { session, first_write: self.revision, last_write: 0 };
+        }
+        last.last_write = self.revision;
+        last.first_write
+    }
+
     fn add(&mut self, session: i64, key: &LockKey, entry: QueueEntry) -> QueueEntry {
         if let Some(own) =
             self.entries.iter().find(|stored| stored.entry.name == entry.name && stored.session == session)
@@ -135,7 +155,7 @@ impl Server {
         }
         self.check_id(session, key, &entry);
         self.delete(|stored| stored.entry.name == entry.name);
-        let entry = QueueEntry { revision: Some(self.revision), ..entry };
+        let entry = QueueEntry { revision: Some(self.revision_for(session, key)), ..entry };
         self.entries.push(StoredEntry {
             key: key.clone(),
             session,

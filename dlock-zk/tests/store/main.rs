@@ -10,6 +10,7 @@ mod interop;
 mod keep_alives;
 mod leftovers;
 mod many_ids;
+mod new_keys;
 mod permits;
 mod refusals;
 mod session;
