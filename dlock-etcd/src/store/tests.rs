@@ -169,6 +169,24 @@ async fn different_locks_share_a_transaction_and_entries_of_one_lock_never_do() 
 }
 
 #[tokio::test]
+async fn batch_with_too_many_conditions_is_split() {
+    let server = EtcdServer::start();
+    let store = with_whole_batches(store(&server).await);
+    let (session, _) = store.open(Duration::from_secs(600)).await.unwrap();
+    // The try of a shared lock has three conditions of its own. The first try goes alone.
+    let request = |key: usize| Request::new(LockKey::new(key.to_string()).unwrap()).with_mode(Mode::Shared);
+    let tries = (0..64).map(async |key| match store.try_enqueue(&session, &request(key), false).await.unwrap() {
+        TryEnqueue::Holds(own) => own,
+        _ => panic!("the lock {key} is free"),
+    });
+    let entries = join_all(tries).await;
+    assert_eq!(entries.iter().map(|entry| entry.revision).collect::<HashSet<_>>().len(), 3);
+    for (key, own) in entries.iter().enumerate() {
+        assert_eq!(store.queue(&session, request(key).key()).await.unwrap().entries, std::slice::from_ref(own));
+    }
+}
+
+#[tokio::test]
 async fn held_lock_ended_session_and_forbidden_key_fail_alone() {
     let server = EtcdServer::start();
     for command in [
