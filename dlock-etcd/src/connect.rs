@@ -40,6 +40,7 @@ pub fn driver() -> Driver {
         Box::pin(async move { Ok(Arc::new(EtcdBackend::connect(&url).await?) as Arc<dyn LockBackend>) })
     })
     .with_own_thread(true)
+    .with_early_requests()
     .with_login()
     .with_tls("etcd", "etcds", PORT)
 }

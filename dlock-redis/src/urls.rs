@@ -141,6 +141,7 @@ pub(crate) fn driver(
 ) -> Driver {
     Driver::from_table(&TABLE, connect)
         .with_own_thread(true)
+        .with_early_requests()
         .with_login()
         .with_aliases(ALIASES)
         .with_ignored(IGNORED)

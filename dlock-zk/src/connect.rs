@@ -31,6 +31,7 @@ pub fn driver() -> Driver {
         Box::pin(async move { Ok(Arc::new(ZkBackend::connect(&url).await?) as Arc<dyn LockBackend>) })
     })
     .with_own_thread(true)
+    .with_early_requests()
     .with_login()
     .with_refused(REFUSED)
     .with_tls("zk", "zks", PORT)

@@ -120,8 +120,7 @@ pub(crate) fn config(url: StoreUrl, store: &StoreArgs) -> Config {
     config
 }
 
-/// Retries until the command's limit. The check for a move runs beside the command's own requests, except in SQL and
-/// ZooKeeper.
+/// Retries until the command's limit. The check for a move runs beside the command's own requests, except in SQL.
 pub(crate) async fn connect_with(store: &StoreArgs, config: &Config, note: fn(&str)) -> Result<Locks, Failure> {
     if store.context.wait_until.is_some() {
         store.context.registry.read_pipes(&config.url, url::read_by(store)).await?;
@@ -137,7 +136,7 @@ pub(crate) async fn connect_with(store: &StoreArgs, config: &Config, note: fn(&s
         }
     }));
     // There, two requests at once would need two connections.
-    if ["postgres", "postgresql", "mysql", "mariadb", "zk", "zks"].contains(&config.url.scheme()) {
+    if ["postgres", "postgresql", "mysql", "mariadb"].contains(&config.url.scheme()) {
         let _ = tokio::time::timeout(std::time::Duration::from_secs(1), is_checked).await;
     }
     Ok(locks)

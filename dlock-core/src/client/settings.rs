@@ -18,4 +18,6 @@ pub(crate) struct Settings {
     pub(crate) awaits_credentials: bool,
     /// Whether the client reads whether its locks have left the store (rule M7).
     pub(crate) checks_for_move: bool,
+    /// Whether the first requests go out beside that read.
+    pub(crate) has_early_requests: bool,
 }

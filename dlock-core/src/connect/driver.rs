@@ -36,6 +36,7 @@ pub struct Driver {
     registry_only: Vec<&'static str>,
     has_login: bool,
     pub(super) has_own_thread: bool,
+    pub(super) has_early_requests: bool,
     pub(super) has_changing_credentials: Arc<Condition>,
     tls: Vec<TlsSchemes>,
 }
@@ -88,6 +89,7 @@ impl Driver {
             registry_only: Vec::new(),
             has_login: false,
             has_own_thread: false,
+            has_early_requests: false,
             has_changing_credentials: Arc::new(|_| false),
             tls: Vec::new(),
         }
@@ -112,6 +114,15 @@ impl Driver {
     #[must_use]
     pub fn with_own_thread(mut self, own_thread: bool) -> Self {
         self.has_own_thread = own_thread;
+        self
+    }
+
+    /// No API. Lets a new client's first requests go out beside its check for a move (rule M7). That suits a store in
+    /// which requests share a connection. In others, it would cost a second one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_early_requests(mut self) -> Self {
+        self.has_early_requests = true;
         self
     }
 

@@ -1,6 +1,7 @@
 //! What a move does with notes.
 
 use crate::jobs::runs;
+use dlock_core::backend::Driver;
 use dlock_core::memory::Memory;
 use dlock_core::{Config, ErrorKind, Locks, Registry, StoreMove, StoreUrl};
 
@@ -107,6 +108,29 @@ async fn only_the_old_url_with_the_prefix_of_the_switch_gets_no_lock() {
         ];
         for url in others {
             assert!(!is_refused(&url).await, "{url}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn refusal_overrules_the_requests_that_went_out_beside_its_read() {
+    const OLD: &str = "memory:early-old";
+    let holder = connect(&OLD.parse().unwrap()).await;
+    let plan = prepare_texts(OLD, "memory:early-new").await;
+    drop(plan.switch().await.unwrap());
+    let _held = holder.lock("held").acquire().await.unwrap();
+    let open = |_| async { Registry::new().connect_backend(&OLD.parse()?).await };
+    let driver = Driver::new("early", &["early"], &[], move |url| Box::pin(open(url))).with_early_requests();
+    let registry = Registry::new().with(driver);
+    for url in ["early:", "early:?lazy=true"] {
+        for (key, waits) in [("free", false), ("free", true), ("held", false), ("held", true)] {
+            let locks = registry.connect(url).await.unwrap();
+            let lock = locks.lock(key);
+            let taken = if waits { lock.acquire().await.map(drop) } else { lock.try_acquire().await.map(drop) };
+            assert!(taken.unwrap_err().to_string().contains("have moved from this store"), "{url} {key} {waits}");
+            locks.close().await.unwrap();
+            let info = holder.inspect(key).await.unwrap();
+            assert_eq!((info.holders.len(), info.waiters.unwrap().len()), (usize::from(key == "held"), 0));
         }
     }
 }
