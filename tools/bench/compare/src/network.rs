@@ -47,6 +47,8 @@ enum Part {
     Grid,
     /// New keys, a mix, and a long line
     ManyKeys,
+    /// Many tasks on keys of which some are known or busy, with holds of a millisecond
+    OldKeys,
     /// Many tasks on one key and on new keys, with holds of a millisecond
     ShortHolds,
     /// On etcd, one key with the deleted entries of earlier holds
@@ -89,6 +91,7 @@ impl Network {
                 Load { name: "mix".into(), clients: 3, keys: Keys::Mixed, ..Load::new_keys() },
                 Load { name: "new keys, 50 ms".into(), delay: Some(Duration::from_millis(50)), ..Load::new_keys() },
             ],
+            Part::OldKeys => Load::old_keys().into(),
             Part::ShortHolds => Load::short_holds().into(),
             Part::Standbys if self.target.store == "dynamodb" => [3, 16, 50].map(Load::standbys).into(),
             Part::Compaction if self.target.store == "etcd" => {
@@ -109,12 +112,11 @@ impl Network {
             Part::OneKey | Part::Standbys => rivals.one_key[..rivals.in_overview].to_vec(),
             Part::NewKeys => rivals.many_keys[..rivals.in_overview].to_vec(),
             Part::Grid => Vec::from_iter(rivals.one_key.last().copied()),
-            Part::ManyKeys => rivals.many_keys.to_vec(),
+            Part::ManyKeys | Part::OldKeys => rivals.many_keys.to_vec(),
             Part::ShortHolds => rivals.short_holds.to_vec(),
             Part::Compaction => Vec::new(),
         };
-        if load.keys == Keys::Mixed {
-            // The programs in other languages have no mix.
+        if load.keys.is_mix() {
             others.retain(Rival::is_rust);
         }
         [DLOCK].into_iter().chain(others).collect()

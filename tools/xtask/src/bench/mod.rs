@@ -65,7 +65,7 @@ pub(crate) struct Bench {
     /// The numbers of clients that compete for one key [default: 2,16,160]
     #[arg(long, group = "selection", value_delimiter = ',', value_parser = clap::value_parser!(u32).range(2..))]
     clients: Vec<u32>,
-    /// Measure a key per order: new keys, a mix, and a long line
+    /// Measure a key per order: new keys, mixes with known and busy ones, and a long line
     #[arg(long, group = "kind")]
     many_keys: bool,
     /// Measure many tasks with holds of a millisecond, whose rate the round trip does not limit

@@ -173,9 +173,8 @@ impl Benchmark<'_> {
         match self.kind {
             Kind::Overview => command.args(["network", "--parts", &parts.join(",")]),
             Kind::Grid => command.args(["network", "--parts", "grid"]),
-            Kind::ManyKeys | Kind::ShortHolds | Kind::Compaction => {
-                command.args(["network", "--parts", self.kind.name()])
-            }
+            Kind::ManyKeys => command.args(["network", "--parts", "many-keys,old-keys"]),
+            Kind::ShortHolds | Kind::Compaction => command.args(["network", "--parts", self.kind.name()]),
             Kind::Overload | Kind::Bursts => command.arg(self.kind.name()),
         };
         command.args((store == THROTTLED_TABLE).then_some("--throttled"));

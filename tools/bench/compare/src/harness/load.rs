@@ -10,6 +10,17 @@ pub(crate) enum Keys {
     New,
     /// Of a hundred calls, one locks the same key, nine lock one of a hundred keys, and the others a new key.
     Mixed,
+    /// Each call locks one of a thousand keys.
+    Reused,
+    /// Of ten calls, one locks one of ten keys, which another client then usually holds. The others lock a new key.
+    Contended,
+}
+
+impl Keys {
+    /// Whether tasks meet on some of many keys. The programs in other languages have no such load.
+    pub(crate) fn is_mix(self) -> bool {
+        !matches!(self, Self::One | Self::New)
+    }
 }
 
 #[derive(Clone)]
@@ -63,6 +74,15 @@ impl Load {
         [
             Self { name: "one key, 4 clients with 8 tasks".to_owned(), tasks: 8, ..Self::one_key(4, hold) },
             Self { name: "300 tasks on new keys".to_owned(), tasks: 300, hold, ..Self::new_keys() },
+        ]
+    }
+
+    /// Like the short holds on new keys, but with keys that spoil a store's shortcuts for new ones.
+    pub(crate) fn old_keys() -> [Self; 2] {
+        let [_, new] = Self::short_holds();
+        [
+            Self { name: "300 tasks on 1,000 keys".to_owned(), keys: Keys::Reused, ..new.clone() },
+            Self { name: "a tenth on busy keys".to_owned(), clients: 2, tasks: 150, keys: Keys::Contended, ..new },
         ]
     }
 

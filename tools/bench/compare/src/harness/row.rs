@@ -54,7 +54,7 @@ impl Row {
                 let [from, until] = [first, end].map(|index| samples[index.saturating_sub(1)].acquired);
                 Outcome::new(load.clients * load.tasks, samples, from, until)
             }
-            Keys::New | Keys::Mixed => Outcome {
+            Keys::New | Keys::Mixed | Keys::Reused | Keys::Contended => Outcome {
                 rate: measured.len() as f64 / Duration::from_nanos(time.end - time.start).as_secs_f64(),
                 longest_wait: waits().max().unwrap_or_default(),
                 ..Outcome::default()

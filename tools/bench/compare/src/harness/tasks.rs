@@ -87,13 +87,15 @@ impl Run {
         match (keys, chance % 100) {
             (Keys::One, _) | (Keys::Mixed, 0) => self.key.clone(),
             (Keys::Mixed, 1..10) => format!("{}/customer/{}", self.key, chance / 100 % 100),
+            (Keys::Reused, _) => format!("{}/customer/{}", self.key, order % 1_000),
+            (Keys::Contended, 0..10) => format!("{}/customer/{}", self.key, chance % 100),
             _ => format!("{}/order/{order:016x}", self.key),
         }
     }
 
     async fn work(self: Arc<Self>, task: u32, client: Arc<dyn Client>, load: Load) -> Result<Vec<Sample>> {
         let held = || self.held.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_mixed = load.keys == Keys::Mixed;
+        let is_mixed = load.keys.is_mix();
         let mut samples = Vec::new();
         while !self.is_stopped.load(Relaxed) {
             let key = self.next_key(load.keys);
