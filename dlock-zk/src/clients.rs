@@ -5,12 +5,13 @@ use dlock_core::{Clock, Moment, Result};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{Mutex, OnceCell};
-use zookeeper_client::{Client, SessionState, StateWatcher};
+use zookeeper_client::{Client, Error as Zk, SessionState, StateWatcher};
 
 /// Beside a session for locks, the spare session stays for this long after its last use.
 const IDLE: Duration = Duration::from_secs(2);
 
 const LOOK_FOR_ROOM_EVERY: Duration = Duration::from_millis(10);
+const TRY_FOR_ROOM_EVERY: Duration = Duration::from_millis(100);
 
 pub(crate) struct Clients {
     pub(crate) settings: Settings,
@@ -100,9 +101,25 @@ impl Clients {
         self.spare.try_lock().ok()?.take_if(is_unneeded)
     }
 
-    /// Closes the spare session as soon as its requests have ended, while a session for locks is opened. Otherwise,
-    /// clients that start together could fill the server's `maxClientCnxns` with spare sessions, and none could go on.
-    pub(crate) async fn make_room(clients: Weak<Self>) {
+    /// Opens a session for locks, while the spare one ends. A server that serves the spare session, but refuses this
+    /// one, is probably at its `maxClientCnxns`, and has room again in a moment.
+    pub(crate) async fn connect_for_locks(self: &Arc<Self>, ttl: Duration) -> Result<Client, Zk> {
+        let clock = Clock::system();
+        let has_spare = self.spare.try_lock().is_ok_and(|spare| spare.as_ref().is_some_and(Spare::is_connected));
+        let last_try = if has_spare { clock.now() + self.settings.op_timeout / 5 } else { Moment::MIN };
+        tokio::spawn(Self::make_room(Arc::downgrade(self)));
+        loop {
+            match self.settings.connect_for_locks(ttl).await {
+                Err(Zk::NoHosts) if clock.now() < last_try => self.settings.forget_failure(),
+                connected => return connected,
+            }
+            clock.sleep(TRY_FOR_ROOM_EVERY).await;
+        }
+    }
+
+    /// Closes the spare session as soon as its requests have ended. Otherwise, clients that start together could fill
+    /// the server's `maxClientCnxns` with spare sessions, and none could go on.
+    async fn make_room(clients: Weak<Self>) {
         let clock = Clock::system();
         let began = clock.now();
         let is_done = |clients: Arc<Self>| {

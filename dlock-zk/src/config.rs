@@ -151,6 +151,11 @@ impl Settings {
         self.connect_to(&[self.hosts.as_str(); COPIES_OF_ONLY_HOST].join(","), ttl).await
     }
 
+    /// Lets the next attempt begin like the first one, because the last failure was no outage.
+    pub(crate) fn forget_failure(&self) {
+        self.has_failed.store(false, Ordering::Relaxed);
+    }
+
     async fn connect_to(&self, hosts: &str, timeout: Duration) -> Result<Client, zookeeper_client::Error> {
         self.reload();
         let connector = self.connector.clone().with_session_timeout(timeout);

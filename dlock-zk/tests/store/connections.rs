@@ -39,6 +39,14 @@ async fn forty_clients_that_start_together_each_get_a_lock() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn last_free_connection_is_enough_for_a_lock() {
+    let server = ZooKeeperServer::start_with("maxClientCnxns=3");
+    let _others = [connect(&server.url(), "").await.unwrap(), connect(&server.url(), "").await.unwrap()];
+    let locks = connect(&server.url(), "").await.unwrap();
+    assert!(locks.lock("k").try_acquire().await.unwrap().is_some());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn twenty_five_clients_run_jobs_at_once_and_then_keep_one_connection_each() {
     let server = start();
     let url = server.url();
