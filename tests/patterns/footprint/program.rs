@@ -2,6 +2,7 @@
 
 use crate::worker::{ANSWER, URL, Worker};
 use dlocks::{Error, ErrorKind, Locks};
+use futures_util::future::poll_immediate;
 use std::process::Command;
 use std::time::Duration;
 use tokio::runtime::Builder;
@@ -80,7 +81,14 @@ async fn patiently<T>(call: impl AsyncFn() -> Result<T, Error>) -> T {
 /// Starts the timer thread, which all clients of a process share.
 async fn start_timers() {
     let locks = Locks::new(dlocks::memory::Memory::new()).unwrap();
-    locks.clock().sleep(Duration::from_millis(1)).await;
+    let clock = locks.clock();
+    // On a busy machine, a sleep may be over before its first poll, and then needs no thread.
+    loop {
+        let mut sleep = Box::pin(clock.sleep(Duration::from_millis(1)));
+        if poll_immediate(&mut sleep).await.is_none() {
+            return sleep.await;
+        }
+    }
 }
 
 /// Asks as a health probe does. The lazy client is dropped while it connects.
