@@ -33,19 +33,19 @@ pub(super) struct HandOvers {
     ignores_own_entry: bool,
 }
 
-/// The entries are named by their revisions. Dropping the sender wakes the waiter without a proof.
+/// Dropping the sender wakes the waiter without a proof.
 #[derive(Debug)]
 struct Watch {
-    ahead: Option<i64>,
-    own: Option<i64>,
+    ahead: QueueEntry,
+    own: Option<QueueEntry>,
     proof: oneshot::Sender<()>,
 }
 
 impl HandOvers {
     pub(super) fn watch(&mut self, ahead: &QueueEntry, own: &QueueEntry, clock: Clock) -> BoxFuture<bool> {
         let (proof, proved) = oneshot::channel();
-        let own = if self.ignores_own_entry { None } else { own.revision };
-        self.watches.push(Watch { ahead: ahead.revision, own, proof });
+        let own = if self.ignores_own_entry { None } else { Some(own.clone()) };
+        self.watches.push(Watch { ahead: ahead.clone(), own, proof });
         let is_lost = self.has_bad_events && one_in(20);
         let delay = if self.has_bad_events { up_to(pick(&[1, 1, 200])) } else { Duration::ZERO };
         Box::pin(async move {
@@ -61,21 +61,27 @@ impl HandOvers {
     /// One revision has deleted these entries.
     pub(super) fn report_deletion(&mut self, deleted: &[QueueEntry], first: Option<&QueueEntry>) {
         self.were_first.extend(first.map(|entry| entry.id.clone()));
-        let is_deleted = |revision| deleted.iter().any(|entry| entry.revision == revision);
-        for watch in self.watches.extract_if(.., |watch| is_deleted(watch.ahead) || is_deleted(watch.own)) {
-            if !is_deleted(watch.own) && watch.proof.send(()).is_ok() {
+        let is_deleted = |watched: &QueueEntry| deleted.iter().any(|entry| is_same(entry, watched));
+        let has_lost_own = |watch: &Watch| watch.own.as_ref().is_some_and(is_deleted);
+        for watch in self.watches.extract_if(.., |watch| is_deleted(&watch.ahead) || has_lost_own(watch)) {
+            if !has_lost_own(&watch) && watch.proof.send(()).is_ok() {
                 self.proofs += 1;
             }
         }
     }
 
     pub(super) fn report_move(&mut self, moved: &QueueEntry) {
-        self.watches.retain(|watch| watch.ahead != moved.revision);
+        self.watches.retain(|watch| !is_same(&watch.ahead, moved));
     }
 
     pub(super) fn lose_connections(&mut self) {
         self.watches.clear();
     }
+}
+
+/// A name can be used again, and the entries of different locks can share a revision.
+pub(super) fn is_same(one: &QueueEntry, other: &QueueEntry) -> bool {
+    one.name == other.name && one.revision == other.revision
 }
 
 fn key() -> LockKey {

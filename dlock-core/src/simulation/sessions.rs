@@ -1,6 +1,6 @@
 //! [`Sessions`]: a remote session store in memory, which behaves like etcd or like Consul.
 
-use super::hand_overs::HandOvers;
+use super::hand_overs::{HandOvers, is_same};
 use super::network::Link;
 use super::notes::Notes;
 use super::rules::{Rule, Sighting};
@@ -368,9 +368,8 @@ impl SessionStore for Sessions {
 
     async fn delete(&self, session: &Session, entry: &QueueEntry) -> Result<bool> {
         let id = session.id;
-        let revision = entry.revision;
-        self.write(move |server| server.delete(|stored| stored.session == id && stored.entry.revision == revision))
-            .await
+        let entry = entry.clone();
+        self.write(move |server| server.delete(|stored| stored.session == id && is_same(&stored.entry, &entry))).await
     }
 
     async fn withdraw(&self, session: &Session, request: &Request) -> Result<()> {
