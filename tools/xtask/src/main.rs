@@ -62,7 +62,7 @@ enum Task {
     Faults(faults::Faults),
     /// Run and replace clients for minutes, and fail if they leave entries behind or a figure keeps growing
     Soak(soak::Soak),
-    /// Compare the Rust and Python APIs with the last release, and fail for changes that the changelog does not name
+    /// Compare the Rust and Python APIs with the last release, and fail for changes that are not listed as intended
     Api(api::Api),
     /// Run the last release's manual, and compile its examples, with the checkout's crates
     OldManual,

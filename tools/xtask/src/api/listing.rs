@@ -1,4 +1,4 @@
-//! [`Listing`]: the lines that cargo-public-api prints, each with the name that a changelog would give its item.
+//! [`Listing`]: the lines that cargo-public-api prints, each with the name of its item.
 
 use super::Break;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +10,7 @@ pub(super) struct Listing {
     is_in_trait_impl: bool,
 }
 
-#[derive(Clone, Default)]
+#[derive(Clone, Default, PartialEq)]
 struct Item {
     /// Such as `Lock` or `Lock::ttl`.
     name: String,
@@ -91,14 +91,22 @@ impl Listing {
         };
         let missing = self.items.iter().filter(|(line, item)| !new.items.contains_key(*line) && !is_implied(item));
         let added = new.items.iter().filter(|(line, item)| self.is_new_variant(line, item));
-        let describe = |(line, item): (&String, &Item), what| Break {
+        let changed = missing.map(|(line, item)| {
+            let successors = new.items.iter().filter(|(other, same)| {
+                *same == item
+                    && line.starts_with("pub ")
+                    && other.starts_with("pub ")
+                    && !self.items.contains_key(*other)
+            });
+            let now = Vec::from_iter(successors.map(|(other, _)| format!("`{other}`")));
+            let now = if now.is_empty() { "gone".to_owned() } else { now.join(" or ") };
+            Break { name: item.name.clone(), description: format!("was `{line}`, and is {now}") }
+        });
+        let describe = |(line, item): (&String, &Item)| Break {
             name: item.name.clone(),
-            description: format!("{what} `{line}`"),
+            description: format!("an exhaustive enum has `{line}`"),
         };
-        missing
-            .map(|one| describe(one, "was"))
-            .chain(added.map(|one| describe(one, "an exhaustive enum has")))
-            .collect()
+        changed.chain(added.map(describe)).collect()
     }
 
     fn is_new_variant(&self, line: &str, item: &Item) -> bool {
@@ -153,7 +161,7 @@ fn without_modules(line: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::Listing;
+    use super::{Break, Listing};
 
     const OLD: &str = "\
 pub enum dlock_core::Mode
@@ -161,22 +169,26 @@ pub dlock_core::Mode::Shared
 pub struct dlock_core::Lock(_)
 impl !core::marker::Sync for dlock_core::Lock
 impl dlock_core::Lock
-pub fn dlock_core::Lock::ttl(self, core::time::Duration) -> dlock_core::types::Error
+pub fn dlock_core::Lock::ttl(self, ttl: core::time::Duration) -> dlock_core::types::Error
 impl core::clone::Clone for dlock_core::Lock
 pub fn dlock_core::Lock::clone(&self) -> dlock_core::Lock
 impl dlock_core::Hidden for dlock_core::Lock
-pub fn dlock_core::connect(&str) -> dlock_core::Lock
+pub fn dlock_core::connect(url: &str) -> dlock_core::Lock
 pub use dlocks::<<dlock_core::*>>
 ";
 
-    fn names_after(change: impl Fn(&str) -> String) -> Vec<String> {
+    fn breaks_after(change: impl Fn(&str) -> String) -> Vec<Break> {
         let [old, new] = [OLD.to_owned(), change(OLD)].map(|text| {
             let mut listing = Listing::default();
             text.lines().for_each(|line| listing.add_item(line));
             listing.expand_globs();
             listing
         });
-        let mut names: Vec<_> = old.breaks_in(&new).into_iter().map(|one| one.name).collect();
+        old.breaks_in(&new)
+    }
+
+    fn names_after(change: impl Fn(&str) -> String) -> Vec<String> {
+        let mut names: Vec<_> = breaks_after(change).into_iter().map(|one| one.name).collect();
         names.sort();
         names.dedup();
         names
@@ -186,7 +198,8 @@ pub use dlocks::<<dlock_core::*>>
     fn each_kind_of_break_has_the_name_of_its_item() {
         for (from, to, name) in [
             ("core::time::Duration", "u64", "Lock::ttl"),
-            ("(&str)", "(alloc::string::String)", "connect"),
+            ("&str", "alloc::string::String", "connect"),
+            ("url:", "address:", "connect"),
             ("impl core::clone::Clone", "impl core::fmt::Debug", "Lock"),
             ("Mode::Shared\n", "Mode::Shared\npub dlock_core::Mode::Other\n", "Mode::Other"),
             ("pub enum dlock_core::Mode\npub dlock_core::Mode::Shared\n", "", "Mode"),
@@ -194,6 +207,14 @@ pub use dlocks::<<dlock_core::*>>
         ] {
             assert_eq!(names_after(|old| old.replace(from, to)), [name], "{from} -> {to}");
         }
+    }
+
+    #[test]
+    fn different_changes_of_one_item_have_different_descriptions() {
+        let after = |to: &str| breaks_after(|old| old.replace("url:", to)).remove(0).description;
+        let line = |name: &str| format!("`pub fn dlock_core::connect({name}: &str) -> dlock_core::Lock`");
+        assert_eq!(after("address:"), format!("was {}, and is {}", line("url"), line("address")));
+        assert_ne!(after("address:"), after("store:"));
     }
 
     #[test]

@@ -1,62 +1,46 @@
 //! `cargo xtask api`: compares the Rust and Python APIs with those of the last release.
 //!
-//! The task fails for each item that is removed or changed, unless the changelog's section "Unreleased" names it.
+//! The task fails for each item that is removed or changed, unless `intended.txt` has that very change.
 
-mod changelog;
+mod intended;
 mod listing;
 mod rust;
 
 use crate::last_release::{COMMIT, LastRelease};
 use crate::shell::{TaskResult, at, output, root};
 use crate::tools::python_with_griffe;
-use changelog::Unreleased;
 use std::collections::BTreeSet;
+
+const LANGUAGES: [&str; 2] = ["python", "rust"];
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Api {
     /// Compare only this language. Python needs no compilation
-    #[arg(value_parser = ["rust", "python"])]
+    #[arg(value_parser = LANGUAGES)]
     language: Option<String>,
 }
 
 /// Something that the last release has, and that the checkout lacks or has in another form.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug)]
 struct Break {
-    /// How the changelog must name the item: `connect`, `Lock::ttl` or `Lock.ttl`.
+    /// Such as `connect`, `Lock::ttl` or `Lock.ttl`.
     name: String,
     description: String,
 }
 
 pub(crate) fn api(options: &Api) -> TaskResult {
     let release = LastRelease::unpack()?;
-    let is_selected = |language| options.language.as_ref().is_none_or(|only| only == language);
-    let mut breaks = BTreeSet::new();
-    if is_selected("python") {
-        breaks.extend(python_breaks(&release)?);
+    let languages = options.language.as_deref().map_or(LANGUAGES.to_vec(), |only| vec![only]);
+    let mut changes = BTreeSet::new();
+    for &language in &languages {
+        let breaks = if language == "python" { python_breaks(&release)? } else { rust::breaks(&release)? };
+        changes.extend(breaks.iter().map(|Break { name, description }| format!("{language} {name}: {description}")));
     }
-    if is_selected("rust") {
-        breaks.extend(rust::breaks(&release)?);
-    }
-    let changelog = root().join("docs/CHANGELOG.md");
-    let unreleased = Unreleased::of(&std::fs::read_to_string(&changelog).map_err(at(&changelog))?);
-    let mut unnamed = BTreeSet::new();
-    for Break { name, description } in &breaks {
-        if unreleased.names(name) {
-            println!("named    {name}: {description}");
-        } else {
-            println!("UNNAMED  {name}: {description}");
-            unnamed.insert(format!("`{name}`"));
-        }
-    }
-    if unnamed.is_empty() {
-        println!("the changelog names all that has changed since {COMMIT}");
-        return Ok(());
-    }
-    Err(format!(
-        "these items are removed or changed since {COMMIT}; restore them, or name them in a step under \"Unreleased\" \
-         in docs/CHANGELOG.md: {}",
-        Vec::from_iter(unnamed).join(", ")
-    ))
+    let path = root().join(intended::LIST);
+    let list = std::fs::read_to_string(&path).map_err(at(&path))?;
+    intended::check(&list, &changes, &languages).map_err(|lines| format!("compared with {COMMIT}:{lines}"))?;
+    println!("all {} changes since {COMMIT} are intended", changes.len());
+    Ok(())
 }
 
 fn python_breaks(release: &LastRelease) -> TaskResult<Vec<Break>> {

@@ -54,7 +54,9 @@ fn list(workspace: &Path, target: &Path) -> TaskResult<Listing> {
         }
         let json = target.join("doc").join(package.name.replace('-', "_")).with_extension("json");
         let mut tool = cargo_public_api()?;
-        let text = output(tool.args(["--omit=blanket-impls", "--color=never", "--rustdoc-json"]).arg(json))?;
+        // The manual refers to parameters by their names.
+        tool.args(["--omit=blanket-impls", "--include=function-parameter-names", "--color=never"]);
+        let text = output(tool.arg("--rustdoc-json").arg(json))?;
         let is_api = |line: &&str| exported.is_none_or(|types| types.iter().any(|name| line.contains(name)));
         text.lines().filter(is_api).for_each(|line| listing.add_item(line));
         if !is_support {
