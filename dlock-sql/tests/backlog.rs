@@ -67,7 +67,7 @@ async fn requests_that_gather_share_a_statement() {
         for has_pooler in [false, false, true] {
             let url = format!("{}?create=true&tls=disable&op_timeout=1m&pooler={has_pooler}", relay.url(&server.url()));
             let locks = connect(&url).await.unwrap();
-            relay.take_round_trips();
+            relay.take_exchanges();
             let guards = join_all(keys.iter().map(|key| locks.lock(key).label(LABEL).acquire())).await;
             let guards: Vec<_> = guards.into_iter().map(Result::unwrap).collect();
             let hex = if let Server::Postgres(_) = server {
@@ -88,7 +88,7 @@ async fn requests_that_gather_share_a_statement() {
                 assert!(std::mem::replace(last, guard.token()) < guard.token());
             }
             join_all(guards.into_iter().map(|guard| guard.release())).await.into_iter().for_each(Result::unwrap);
-            assert!(relay.round_trips() < keys.len(), "{} round trips for {} locks", relay.round_trips(), keys.len());
+            assert!(relay.exchanges() < keys.len(), "{} exchanges for {} locks", relay.exchanges(), keys.len());
         }
         assert_eq!(warnings::take(), "");
     }

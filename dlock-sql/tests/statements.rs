@@ -6,7 +6,7 @@ mod common;
 use common::{Server, connect, connect_backend};
 use dlock_core::backend::{Attempt, Request};
 use dlock_core::{LockKey, Locks};
-use dlock_fixtures::{MariaDbServer, PostgresServer, Relay, wait_until};
+use dlock_fixtures::{MariaDbServer, MeteredRelay, PostgresServer, wait_until};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -115,14 +115,15 @@ async fn busy_client_rarely_pings_the_server() {
 async fn free_lock_takes_few_round_trips() {
     for server in Server::both() {
         let other = connect(&format!("{}?create=true", server.url())).await.unwrap();
-        let relay = Relay::to(server.port());
-        let locks = connect(&format!("{}?create=true&tls=disable&pool=2", relay.url(&server.url()))).await.unwrap();
+        let relay = MeteredRelay::new(Duration::ZERO);
+        let url = relay.url(&server.url(), server.port());
+        let locks = connect(&format!("{url}?create=true&tls=disable&pool=2")).await.unwrap();
         assert!(relay.round_trips() <= 6, "connecting took {} round trips", relay.round_trips());
         let count = async |key: &str| {
             tokio::time::sleep(Duration::from_millis(20)).await;
-            relay.take_round_trips();
+            let before = relay.round_trips();
             locks.lock(key).acquire().await.unwrap().release().await.unwrap();
-            relay.take_round_trips()
+            relay.round_trips() - before
         };
         // A hold that a busy machine has delayed opens its gate with a request of its own, so the best of several
         // counts.

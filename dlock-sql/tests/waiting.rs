@@ -350,9 +350,9 @@ async fn a_standby_that_polls_calms_down_behind_a_long_hold() {
     server.sql(r#"UPDATE dlock_locks SET record = REGEXP_REPLACE(record, '"since":[0-9]+', '"since":1')"#);
     let relay = Relay::to(server.port());
     let waiting = queue_up(&connect(&format!("{}?tls=disable", relay.url(&server.url()))).await.unwrap()).await;
-    relay.take_round_trips();
+    relay.take_exchanges();
     let begun = Instant::now();
-    block_in_place(|| wait_until("the standby polls", SOON, || relay.round_trips() >= 8));
+    block_in_place(|| wait_until("the standby polls", SOON, || relay.exchanges() >= 8));
     assert!(begun.elapsed() > Duration::from_secs(3), "eight requests in {:?}", begun.elapsed());
     guard.release().await.unwrap();
     let released = Instant::now();
@@ -368,7 +368,7 @@ async fn a_waiter_that_finds_no_room_opens_no_second_connection() {
     // Over a slow line, the waiter's polls and its search for room overlap.
     let relay = Relay::slow(server.port(), Duration::from_millis(40));
     let waiting = tokio::spawn(connect(&format!("{}?tls=disable", relay.url(&url))).await.unwrap().lock("k").acquire());
-    block_in_place(|| wait_until("the waiter polls", SOON, || relay.round_trips() > 40));
+    block_in_place(|| wait_until("the waiter polls", SOON, || relay.exchanges() > 40));
     assert_eq!(relay.connections(), 1);
     holder.release().await.unwrap();
     granted(waiting).await.release().await.unwrap();
@@ -412,9 +412,9 @@ async fn an_idle_client_falls_silent() {
         granted(waiting).await.release().await.unwrap();
         tokio::time::sleep(Duration::from_secs(120)).await;
         wait_for(&server, sessions(&server), "0");
-        relay.take_round_trips();
+        relay.take_exchanges();
         tokio::time::sleep(SOON).await;
-        assert_eq!(relay.take_round_trips(), 0);
+        assert_eq!(relay.take_exchanges(), 0);
         clients[1].lock("k").acquire().await.unwrap().release().await.unwrap();
     };
     join_all(Server::both().map(idle)).await;

@@ -29,7 +29,7 @@ impl Counted {
             "redis-volatile" => sent(b"\r\n*"),
             "dynamo" => sent(b"POST / HTTP/1.1"),
             // Each prepared statement ends with a `Sync` message. A simple query has none, but takes a round trip.
-            "postgres" => sent(b"S\0\0\0\x04").max(self.relay.round_trips() as u64),
+            "postgres" => sent(b"S\0\0\0\x04").max(self.relay.exchanges() as u64),
             name => panic!("{name}"),
         }
     }

@@ -35,7 +35,7 @@ pub struct Traffic {
     /// The largest value of `open` so far.
     pub most_open: AtomicUsize,
     /// How often a client has sent something first, or after a reply.
-    pub round_trips: AtomicUsize,
+    pub exchanges: AtomicUsize,
     /// All bytes from the clients, unless this is `None`.
     pub sent: Mutex<Option<Vec<u8>>>,
     /// The proxy discards the data of connections with a smaller number, and closes neither side.
@@ -103,7 +103,7 @@ impl Meter {
     pub(super) fn count(&self, way: Direction, bytes: &[u8]) {
         let has_waited = self.waits_for_reply.swap(way == Direction::Up, SeqCst);
         if way == Direction::Up {
-            self.link.traffic.round_trips.fetch_add(usize::from(!has_waited), SeqCst);
+            self.link.traffic.exchanges.fetch_add(usize::from(!has_waited), SeqCst);
             locked(&self.link.traffic.sent).iter_mut().for_each(|sent| sent.extend_from_slice(bytes));
         }
     }

@@ -37,7 +37,7 @@ fn each_disturbance_has_its_effect() {
     let began = Instant::now();
     send(&client, &server).and_then(|()| send(&server, &client)).unwrap();
     assert!(began.elapsed() >= 2 * delay);
-    assert_eq!(relay.round_trips(), 1);
+    assert_eq!(relay.exchanges(), 1);
 
     relay.disturb(Disturbance { loses_replies: true, ..none });
     send(&client, &server).unwrap();

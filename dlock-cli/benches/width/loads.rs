@@ -1,7 +1,8 @@
 //! [`LOADS`]: the features whose cost may grow with a number of locks or jobs.
 
-use super::relay::{Cost, Relay};
-use dlock_fixtures::{PATIENT, Store, TestServer, free_port, http, needed, wait_until, with_parameters};
+use dlock_fixtures::{
+    Cost, MeteredRelay, PATIENT, Store, TestServer, free_port, http, needed, wait_until, with_parameters,
+};
 use dlocks::{JobOutcome, LockGuard, Locks};
 use futures_util::future::{join_all, try_join_all};
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -39,7 +40,7 @@ pub(crate) const LOADS: &[Load] = &[
 /// An empty store.
 pub(crate) struct World {
     runtime: Runtime,
-    relay: Relay,
+    relay: MeteredRelay,
     store: &'static Store,
     /// Leads directly to the server.
     near: String,
@@ -55,7 +56,7 @@ impl World {
         let near = with_parameters(&url, PATIENT);
         // This creates the table, so that the measured clients need not look for it.
         dlocks::blocking::connect(&near).unwrap().close().unwrap();
-        let relay = Relay::new(round_trip);
+        let relay = MeteredRelay::new(round_trip);
         let far = relay.url(&near, server.port()).replace("create=true", "create=false");
         Self { runtime: Runtime::new().unwrap(), relay, store, near, far, _server: server }
     }

@@ -6,7 +6,6 @@
 #![allow(clippy::unwrap_used)]
 
 mod loads;
-mod relay;
 
 use loads::{LOADS, STORES, World};
 use std::process::Command;

@@ -3,8 +3,6 @@
 
 #[path = "../../benches/width/loads.rs"]
 mod loads;
-#[path = "../../benches/width/relay.rs"]
-mod relay;
 
 use loads::{LOADS, STORES, World};
 use std::time::Duration;

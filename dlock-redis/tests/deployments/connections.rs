@@ -1,7 +1,7 @@
 //! Connections that a gateway forgets, passwords that expire, and a program's own client.
 
 use crate::*;
-use dlock_fixtures::Relay;
+use dlock_fixtures::{MeteredRelay, Relay};
 use dlock_redis::{Credentials, RedisBackend, RedisBuilder};
 use futures_util::TryStreamExt;
 use std::sync::{Arc, Mutex};
@@ -143,11 +143,13 @@ async fn a_call_after_a_pause_does_not_wait_for_a_greeting() {
 #[tokio::test]
 async fn connecting_takes_two_round_trips_one_for_the_pause_of_a_new_server_and_one_for_the_check_of_a_move() {
     let server = RedisServer::start();
-    let gateway = Relay::slow(server.port(), Duration::from_millis(100));
+    let relay = MeteredRelay::new(Duration::from_millis(100));
+    let url = relay.url(&server.url(), server.port());
     // A stall can split a round trip in two.
     eventually("the checks travel together", async || {
-        connect(&gateway.url(&server.url())).await;
-        gateway.take_round_trips() == 4
+        let before = relay.round_trips();
+        connect(&url).await;
+        relay.round_trips() - before == 4
     })
     .await;
 }

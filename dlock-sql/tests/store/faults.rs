@@ -263,10 +263,10 @@ async fn idle_connection_is_kept_alive_and_a_forgotten_one_is_replaced() {
     client(0).await.close().await.unwrap();
     let clients = [client(0).await, client(1).await];
     gateways[0].forget_connections();
-    gateways[1].take_round_trips();
+    gateways[1].take_exchanges();
     tokio::time::sleep(Duration::from_secs(21)).await;
-    assert_eq!(gateways[1].take_round_trips(), 1, "one ping in the background");
+    assert_eq!(gateways[1].take_exchanges(), 1, "one ping in the background");
     clients[1].inspect("k").await.unwrap();
-    assert_eq!(gateways[1].take_round_trips(), 1);
+    assert_eq!(gateways[1].take_exchanges(), 1);
     clients[0].lock("k").try_acquire().await.unwrap().unwrap().release().await.unwrap();
 }

@@ -17,7 +17,7 @@ async fn hundred_notes_need_few_statements_and_an_outdated_write_fails_alone() {
         let write = async |name, expected, round| notes.swap_note(name, expected, &text(name, round)).await.unwrap();
         let read = async |name| notes.read_note(name).await.unwrap().unwrap();
 
-        relay.take_round_trips();
+        relay.take_exchanges();
         assert_eq!(join_all(names.iter().map(|name| write(name, None, 1))).await, [true; 100]);
         let first = join_all(names.iter().map(&read)).await;
         assert!(notes.swap_note(&names[7], Some(&first[7]), "another client's").await.unwrap());
@@ -26,7 +26,7 @@ async fn hundred_notes_need_few_statements_and_an_outdated_write_fails_alone() {
             .zip(&first)
             .map(async |(name, note)| notes.swap_note(name, Some(note), &text(name, 2)).await.unwrap());
         assert_eq!(join_all(updates).await, Vec::from_iter((0..100).map(|number| number != 7)));
-        assert!(relay.round_trips() < 60, "{} round trips", relay.round_trips());
+        assert!(relay.exchanges() < 60, "{} exchanges", relay.exchanges());
 
         let new = LockKey::new("new").unwrap();
         let inserts =

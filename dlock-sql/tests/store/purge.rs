@@ -104,9 +104,9 @@ async fn purge_deletes_in_batches<DB: SqlDatabase>(server: Server) {
         r#"INSERT INTO dlock_locks WITH RECURSIVE s (n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM s WHERE n < 899)
            SELECT CONCAT('k', n), n, '{"v":1,"last_token":7,"last_exclusive":7}', '', NULL, 7, '2020-01-01' FROM s"#,
     );
-    relay.take_round_trips();
+    relay.take_exchanges();
     assert_eq!((store.purge_unused(HOUR).await.unwrap(), keys(&server).len()), (900, 0));
-    assert!(relay.round_trips() <= 15, "{} round trips", relay.round_trips());
+    assert!(relay.exchanges() <= 15, "{} exchanges", relay.exchanges());
 
     insert(&server, "same", "");
     insert(&server, "written", "");

@@ -4,7 +4,7 @@ use crate::support::backend;
 use dlock_core::backend::LockBackend;
 use dlock_core::memory::Memory;
 use dlock_core::{LockKey, Locks, Registry, StoreMove, StoreUrl};
-use dlock_fixtures::{PATIENT, Relay, ZooKeeperServer};
+use dlock_fixtures::{MeteredRelay, PATIENT, ZooKeeperServer};
 use futures_util::TryStreamExt;
 use futures_util::future::try_join_all;
 use std::time::Duration;
@@ -35,18 +35,18 @@ async fn store_jobs(server: &ZooKeeperServer, count: usize) -> usize {
 async fn jobs_are_listed_and_moved(count: usize, parameters: &str) {
     let server = ZooKeeperServer::start();
     let notes = store_jobs(&server, count).await;
-    let relay = Relay::slow(server.port(), Duration::from_millis(20));
+    let relay = MeteredRelay::new(Duration::from_millis(20));
     let registry = Registry::new().with(dlock_zk::driver());
-    let old: StoreUrl = format!("{}?{parameters}", relay.url(&server.url())).parse().unwrap();
+    let old: StoreUrl = format!("{}?{parameters}", relay.url(&server.url(), server.port())).parse().unwrap();
     let name = format!("zk-many-ids-{count}");
     let new = Memory::named(&name);
     let plan = StoreMove::prepare(&registry, &old, &format!("memory:{name}").parse().unwrap()).await.unwrap();
     for url in [&old, plan.both()] {
         let locks = registry.connect_with(&dlock_core::Config::new(url.clone())).await.unwrap();
-        relay.take_round_trips();
+        let before = relay.round_trips();
         let began = std::time::Instant::now();
         assert_eq!(locks.jobs("").try_collect::<Vec<_>>().await.unwrap().len(), count);
-        let round_trips = relay.round_trips();
+        let round_trips = relay.round_trips() - before;
         println!("{count} jobs with {notes} notes: {round_trips} round trips in {:?}", began.elapsed());
         assert!(round_trips < 12, "{round_trips} round trips");
         locks.close().await.unwrap();

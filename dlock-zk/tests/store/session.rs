@@ -3,7 +3,7 @@
 
 use crate::support::{LIMIT, backend, client, eventually, nodes, raw, session_ids};
 use dlock_core::{Clock, ErrorKind, LockGuard, Locks, LostCause};
-use dlock_fixtures::{PATIENT, Relay, ZooKeeperServer, free_port, with_parameters};
+use dlock_fixtures::{MeteredRelay, PATIENT, Relay, ZooKeeperServer, free_port, with_parameters};
 use futures_util::TryStreamExt;
 use futures_util::future::try_join_all;
 use std::sync::Arc;
@@ -308,21 +308,21 @@ async fn clients_work_again_after_an_outage_longer_than_the_ttl() {
 #[tokio::test]
 async fn new_key_takes_two_round_trips_also_after_silence() {
     let server = ZooKeeperServer::start();
-    let relay = Relay::slow(server.port(), Duration::from_millis(40));
-    let url = relay.url(&server.url()) + "?ttl=40s&op_timeout=30s";
+    let relay = MeteredRelay::new(Duration::from_millis(40));
+    let url = relay.url(&server.url(), server.port()) + "?ttl=40s&op_timeout=30s";
     let locks = dlock_core::Registry::new().with(dlock_zk::driver()).connect(&url).await.unwrap();
     locks.lock("first").acquire().await.unwrap().release().await.unwrap();
     for silence in [Duration::ZERO, Duration::from_millis(1_300)] {
         // A ping, a keep-alive or the holder's watch may fall into a count, but not into every one.
         eventually("a new key takes two round trips", async || {
             Clock::system().sleep(silence).await;
-            relay.take_round_trips();
+            let before = relay.round_trips();
             let guard = locks.lock(dlock_core::HolderId::random().as_str()).acquire().await.unwrap();
-            let to_acquire = relay.round_trips();
+            let to_acquire = relay.round_trips() - before;
             Clock::system().sleep(silence).await;
-            relay.take_round_trips();
+            let before = relay.round_trips();
             guard.release().await.unwrap();
-            let counts = (to_acquire, relay.round_trips());
+            let counts = (to_acquire, relay.round_trips() - before);
             println!("{counts:?} round trips to acquire and release after {silence:?}");
             counts == (1, 1)
         })

@@ -130,12 +130,12 @@ async fn free_lock_needs_no_further_request_and_shows_a_pooler_no_setting<DB: Da
     let locks = client(&pool, "pooler=true").await.unwrap();
     let connection = pool.acquire().await.unwrap();
     let before = relay.sent().len();
-    relay.take_round_trips();
+    relay.take_exchanges();
     drop(connection);
     locks.lock("free").acquire().await.unwrap().release().await.unwrap();
     let _connection = pool.acquire().await.unwrap();
     // The pool pings the server twice between two uses of a connection.
-    assert_eq!(relay.round_trips(), 3 + 4 * 2);
+    assert_eq!(relay.exchanges(), 3 + 4 * 2);
     let sent = String::from_utf8_lossy(&relay.sent()[before..]).into_owned();
     let visible: String = sent.split("$$").step_by(2).collect();
     assert!(!visible.contains("; SET ") && !visible.contains("set_config"), "{visible}");
