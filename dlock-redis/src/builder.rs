@@ -182,7 +182,7 @@ impl RedisBackend {
     ///   subscribe, publish or run scripts.
     /// - [`InvalidConfig`](dlock_core::ErrorKind::InvalidConfig): the URL is wrong, or leads to a replica or another
     ///   wrong kind of server. The error for a replica is [passing](dlock_core::Error::is_passing), because a failover
-    ///   may be its cause. A server that has a memory limit and an `allkeys-` policy is refused too.
+    ///   may be its cause. A server that may [evict any key](crate#eviction) is refused too.
     /// - [`Unsupported`](dlock_core::ErrorKind::Unsupported): the server lacks RESP3 or scripts.
     pub async fn connect(url: &StoreUrl) -> Result<Self> {
         RedisBuilder::from_url(url)?.connect().await

@@ -48,8 +48,8 @@ static TABLE: StoreTable = StoreTable::new("redis", BUILT_SCHEMES, PathKind::Num
         )
         .default("with Sentinel or in a cluster, all that respond"),
         Risk::parameter(
-            "Turns protections off: `restart` (no pause after a start), `eviction` (accept an `allkeys-` policy), \
-             `failover` (no wait for replicas, no pause after a promotion).",
+            "Turns protections off: `restart` (no pause after a start), `eviction` (accept a server that may evict \
+             any key), `failover` (no wait for replicas, no pause after a promotion).",
         ),
         Parameter::CA,
         Parameter::CERT,
