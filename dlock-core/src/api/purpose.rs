@@ -2,7 +2,7 @@
 
 use crate::Held;
 use crate::client::claim::Stop;
-use crate::types::ledger::{Millis, time_at};
+use crate::time::millis::{Millis, time_at};
 use crate::types::mutex::locked;
 use std::time::SystemTime;
 use tokio_util::sync::CancellationToken;

@@ -1,7 +1,7 @@
 //! [`NoteScan`]: a listing of notes that reads only the texts that its caller needs.
 
 use super::listing::in_groups;
-use crate::types::archive::PAGES;
+use crate::types::note::ARCHIVE_PAGES;
 use crate::{LockKey, Result};
 use futures_core::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
@@ -29,7 +29,7 @@ impl SkippedTexts {
         match self {
             // No name has a control character.
             Self::None => "\n",
-            Self::Archives => PAGES,
+            Self::Archives => ARCHIVE_PAGES,
             Self::All => "",
         }
     }

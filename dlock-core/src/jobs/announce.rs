@@ -4,8 +4,8 @@ use super::call::JobCall;
 use super::notes::Decision;
 use super::plan::{self, Check};
 use super::rules::Replica;
-use crate::types::ledger::{Millis, millis_at};
-use crate::types::orders::Orders;
+use crate::job_formats::orders::Orders;
+use crate::time::millis::{Millis, millis_at};
 use crate::{Job, Result};
 
 impl Job {

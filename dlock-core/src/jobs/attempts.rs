@@ -2,8 +2,9 @@
 //! does no I/O.
 
 use crate::RunState;
-use crate::types::ledger::{Millis, Run, Tally, millis};
-use crate::types::span::Span;
+use crate::job_formats::ledger::{Run, Tally};
+use crate::job_formats::span::Span;
+use crate::time::millis::{Millis, millis};
 use std::time::Duration;
 
 /// The pauses of a spawned job after its failures are 10 s, 1 min, 6 min and so on, unless its period is short.

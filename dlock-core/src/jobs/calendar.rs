@@ -1,7 +1,7 @@
 //! The periods of the calendar, in a time zone.
 
-use crate::types::ledger::Millis;
-use crate::types::span::Span;
+use crate::job_formats::span::Span;
+use crate::time::millis::Millis;
 use crate::user_input::bare;
 use crate::{Error, Result};
 use jiff::tz::TimeZone;

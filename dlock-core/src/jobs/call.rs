@@ -5,9 +5,10 @@ use super::period::LONGEST_LEAD;
 use super::report::Report;
 use super::rules::{Counts, Rules, Target};
 use super::timetable::{Facts, State, Timetable, Wait};
-use crate::types::ledger::{Ledger, Millis, Occasion, Run, millis_at, time_at};
-use crate::types::orders::Orders;
-use crate::types::span::Span;
+use crate::job_formats::ledger::{Ledger, Occasion, Run};
+use crate::job_formats::orders::Orders;
+use crate::job_formats::span::Span;
+use crate::time::millis::{Millis, millis_at, time_at};
 use crate::{Error, ErrorKind, JobGuard, JobOutcome, JobPause, JobRun, LockInfo, Moment, Result, RunState};
 use std::time::Duration;
 

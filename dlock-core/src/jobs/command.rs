@@ -5,8 +5,9 @@ use super::call::{JobCall, Skip};
 use super::outlook;
 use super::start::{is_for_other_work, running};
 use crate::flow::retry::{Retry, Stake};
-use crate::types::ledger::{USUAL_SKEW, millis, millis_at};
-use crate::types::span::Span;
+use crate::job_formats::ledger::USUAL_SKEW;
+use crate::job_formats::span::Span;
+use crate::time::millis::{millis, millis_at};
 use crate::{Clock, Error, ErrorKind, Job, JobGuard, JobRun, Locks, Moment, Result};
 use std::time::Duration;
 

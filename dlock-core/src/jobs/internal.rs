@@ -6,7 +6,7 @@ pub use crate::patterns::background::End;
 
 use super::job::Caller;
 use crate::patterns::background::Work;
-use crate::types::ledger::{millis_at, time_at};
+use crate::time::millis::{millis_at, time_at};
 use crate::{Held, HolderId, Job, JobGuard, LockGuard, Period, Result, RunState, SpawnedJob};
 use std::fmt::Display;
 use std::time::{Duration, SystemTime};

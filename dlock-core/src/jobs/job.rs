@@ -10,11 +10,12 @@ use crate::api::body::until_lost;
 use crate::api::spans;
 use crate::backend::{Note, random_id};
 use crate::client::runtime::{cooperate, cooperative};
+use crate::job_formats::ledger::{self, Occasion};
+use crate::job_formats::span::Span;
 use crate::patterns::into_lock::check_client;
+use crate::time::millis::{Millis, millis, millis_at};
 use crate::types::label;
-use crate::types::ledger::{self, Millis, Occasion, millis, millis_at};
 use crate::types::note::MOVE_KEYS;
-use crate::types::span::Span;
 use crate::user_input::bare;
 use crate::{
     BoxFuture, Error, ErrorKind, Held, HolderId, IntoLock, JobGuard, JobRun, Lock, LockInfo, LockKey, Locks, Mode,

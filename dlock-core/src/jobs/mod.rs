@@ -1,5 +1,5 @@
 //! Jobs: work that succeeds once per period or id. The lock keeps two runs apart, and a note says which have succeeded
-//! (rules N1 to N9).
+//! (rules N1 to N9). `job_formats` says what the notes contain.
 //!
 //! Begin with `Timetable::decide`, which alone says whether work is due. These modules do no I/O:
 //!

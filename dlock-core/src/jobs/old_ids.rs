@@ -3,8 +3,8 @@
 use super::notes::{Decision, JobNotes};
 use crate::Result;
 use crate::flow::retry::Stake;
-use crate::types::archive::Kind;
-use crate::types::ledger::Ledger;
+use crate::job_formats::archive::Kind;
+use crate::job_formats::ledger::Ledger;
 
 impl JobNotes {
     /// Whether an id in the archive has used an attempt since the job's last retry, and has no success.

@@ -5,10 +5,11 @@ use super::crontab::is_line_key;
 use super::period::Period;
 use super::rules::{Replica, Rules, Target};
 use super::timetable::{Facts, State, Timetable, Wait};
-use crate::types::job_run::{JobState, JobStatus};
-use crate::types::ledger::{Millis, Run, time_at};
-use crate::types::orders::Plan;
-use crate::types::span::Span;
+use crate::job_formats::job_run::{JobState, JobStatus};
+use crate::job_formats::ledger::Run;
+use crate::job_formats::orders::Plan;
+use crate::job_formats::span::Span;
+use crate::time::millis::{Millis, time_at};
 use crate::{JobHistory, LockKey, RunState};
 
 /// The store knows up to two schedules of a job: that of its plan, and that of its last run. If they differ, the

@@ -1,10 +1,11 @@
 //! Records the result of a crontab's line with `overlap`, whose command runs without the lock.
 
 use super::notes::Decision;
+use crate::job_formats::ledger::Run;
+use crate::job_formats::overlap::detail_of;
 use crate::patterns::background::End;
+use crate::time::millis::{millis, millis_at};
 use crate::types::label;
-use crate::types::ledger::{Run, millis, millis_at};
-use crate::types::overlap::detail_of;
 use crate::{Held, Job, Request, Result, RunState};
 use std::time::{Duration, SystemTime};
 

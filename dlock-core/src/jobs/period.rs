@@ -5,9 +5,10 @@ use super::calendar::{self, Unit};
 #[cfg(feature = "calendar")]
 use super::schedule::Schedule;
 use crate::input::parse_duration;
-use crate::types::ledger::{Millis, Occasion, millis};
-use crate::types::note::stable_hash;
-use crate::types::span::Span;
+use crate::job_formats::ledger::Occasion;
+use crate::job_formats::names::stable_hash;
+use crate::job_formats::span::Span;
+use crate::time::millis::{Millis, millis};
 use crate::user_input::bare;
 use crate::{Error, Result};
 use std::str::FromStr;

@@ -3,9 +3,10 @@
 use super::outlook::{Outlook, has_schedule};
 use super::rules::Target;
 use super::timetable::{Facts, State, Timetable, Wait};
-use crate::types::ledger::{Millis, Run};
-use crate::types::orders::Plan;
-use crate::types::span::Span;
+use crate::job_formats::ledger::Run;
+use crate::job_formats::orders::Plan;
+use crate::job_formats::span::Span;
+use crate::time::millis::Millis;
 
 /// A retired job that returns within this time still owes its time. A later one is a new job.
 const SOON: Millis = 3_600_000;

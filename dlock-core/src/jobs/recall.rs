@@ -1,8 +1,8 @@
 //! [`Recall`]: what one call with an id has learned from the job's archive, so that it repeats no request.
 
 use crate::Result;
-use crate::types::archive::Archive;
-use crate::types::ledger::{Fitted, Ledger, Run};
+use crate::job_formats::archive::Archive;
+use crate::job_formats::ledger::{Fitted, Ledger, Run};
 use crate::types::mutex::locked;
 use std::collections::BTreeSet;
 use std::sync::Mutex;

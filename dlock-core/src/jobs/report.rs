@@ -3,7 +3,8 @@
 use super::call::Skip;
 use super::timetable::Wait;
 use crate::client::metrics::ClientMetrics;
-use crate::types::ledger::{Occasion, Run, time_at};
+use crate::job_formats::ledger::{Occasion, Run};
+use crate::time::millis::time_at;
 use crate::{Error, FencingToken, LockKey, RunState};
 use std::time::Duration;
 

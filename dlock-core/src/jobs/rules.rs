@@ -2,8 +2,9 @@
 
 use super::attempts::Allowance;
 use super::period::{Period, lead, without_zones};
-use crate::types::ledger::{Ledger, Millis, Occasion, Run};
-use crate::types::span::Span;
+use crate::job_formats::ledger::{Ledger, Occasion, Run};
+use crate::job_formats::span::Span;
+use crate::time::millis::Millis;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Rules {

@@ -1,8 +1,8 @@
 //! [`Schedule`]: the times of a cron expression, in a time zone.
 
 use super::calendar::{millis_of, outside_the_calendar, zoned};
-use crate::types::ledger::Millis;
-use crate::types::span::Span;
+use crate::job_formats::span::Span;
+use crate::time::millis::Millis;
 use crate::{Error, Result};
 use croner::Cron;
 use croner::errors::CronError;

@@ -3,7 +3,7 @@
 use super::turns::Turns;
 use crate::LockKey;
 use crate::client::store::Store;
-use crate::types::ledger::{Ledger, Occasion, Run};
+use crate::job_formats::ledger::{Ledger, Occasion, Run};
 use crate::types::mutex::locked;
 use std::collections::HashMap;
 use std::sync::Mutex;

@@ -3,7 +3,7 @@
 use super::notes::notes_of;
 use super::runner::Runner;
 use crate::patterns::background::{Task, Work};
-use crate::types::ledger::millis_at;
+use crate::time::millis::millis_at;
 use crate::{Error, ErrorKind, Held, Job, Moment, Result};
 use std::fmt::Display;
 

@@ -3,9 +3,10 @@
 use super::notes::{Decision, JobNotes};
 use super::outlook::can_retry;
 use super::timetable::Facts;
-use crate::types::ledger::{Ledger, Millis, millis_at};
+use crate::job_formats::ledger::Ledger;
+use crate::job_formats::orders::Orders;
+use crate::time::millis::{Millis, millis_at};
 use crate::types::mutex::locked;
-use crate::types::orders::Orders;
 use crate::{Error, ErrorKind, Job, Result, RunState};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};

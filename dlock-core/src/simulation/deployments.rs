@@ -4,7 +4,7 @@ use super::call::Call;
 use super::chance::{below, one_in, pick, up_to};
 use super::jobs::PERIOD;
 use super::model::Rule;
-use crate::types::ledger::{Millis, millis, millis_at};
+use crate::time::millis::{Millis, millis, millis_at};
 use crate::{Held, Job, Result, SpawnedJob, locked};
 use std::ops::Range;
 use std::sync::{Arc, Mutex};

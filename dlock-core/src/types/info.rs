@@ -133,12 +133,12 @@ impl WaiterInfo {
     }
 }
 
-pub(super) fn key_as_text<S: Serializer>(key: &LockKey, serializer: S) -> Result<S::Ok, S::Error> {
+pub(crate) fn key_as_text<S: Serializer>(key: &LockKey, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_str(key.as_str())
 }
 
 #[allow(clippy::ref_option, reason = "serde calls it with this type")]
-pub(super) fn as_millis<S: Serializer>(duration: &Option<Duration>, serializer: S) -> Result<S::Ok, S::Error> {
+pub(crate) fn as_millis<S: Serializer>(duration: &Option<Duration>, serializer: S) -> Result<S::Ok, S::Error> {
     duration.map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)).serialize(serializer)
 }
 

@@ -1,27 +1,21 @@
 //! The value types that all modules share.
 
-pub(crate) mod archive;
 pub(crate) mod diagnosis;
 pub(crate) mod error;
 pub(crate) mod fork;
 pub(crate) mod holder_id;
 pub(crate) mod host;
 pub(crate) mod info;
-pub(crate) mod job_run;
 pub(crate) mod key;
 pub(crate) mod label;
 pub(crate) mod labels_only;
-pub(crate) mod ledger;
 pub(crate) mod location;
 pub(crate) mod lost_cause;
 pub(crate) mod mode;
 pub(crate) mod mutex;
 pub(crate) mod note;
 pub(crate) mod op_timeout;
-pub(crate) mod orders;
-pub(crate) mod overlap;
 pub(crate) mod refusals;
-pub(crate) mod span;
 pub(crate) mod tls_mismatch;
 pub(crate) mod ttl;
 

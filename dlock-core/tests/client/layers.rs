@@ -8,6 +8,7 @@ const LAYERS: &[&[&str]] = &[
     &["time", "types", "fence"],
     &["user_input", "url", "tls", "flow"],
     &["backend"],
+    &["job_formats"],
     &["client", "record", "session", "moving"],
     &["api", "memory"],
     &["patterns"],

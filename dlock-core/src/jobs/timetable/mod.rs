@@ -3,9 +3,10 @@
 use super::attempts;
 use super::plan;
 use super::rules::{Replica, Rules, Target};
-use crate::types::ledger::{Ledger, Millis, Run};
-use crate::types::orders::Orders;
-use crate::types::span::Span;
+use crate::job_formats::ledger::{Ledger, Run};
+use crate::job_formats::orders::Orders;
+use crate::job_formats::span::Span;
+use crate::time::millis::Millis;
 use crate::{JobPause, RunState};
 use std::time::Duration;
 

@@ -1,13 +1,14 @@
 //! The timetable's answers for histories that a reader can check by eye, and for random ones.
 
 use super::{Facts, State, Timetable, Wait};
+use crate::job_formats::ledger::{Ledger, Run};
+use crate::job_formats::orders::Orders;
 use crate::jobs::attempts::Allowance;
 use crate::jobs::outlook;
 use crate::jobs::plan::{self, Check};
 use crate::jobs::rules::{Replica, Rules, Target};
 use crate::simulation::seeds::seeds;
-use crate::types::ledger::{Ledger, Millis, Run, millis_at, time_at};
-use crate::types::orders::Orders;
+use crate::time::millis::{Millis, millis_at, time_at};
 use crate::{FencingToken, JobHistory, LockKey, Period, RunState};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;

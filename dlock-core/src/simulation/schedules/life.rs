@@ -9,7 +9,7 @@ use crate::jobs::internal::{self, End};
 use crate::memory::Memory;
 use crate::simulation::chance::{below, one_in, pick, with_seed};
 use crate::simulation::seeds::{seeds, variable};
-use crate::types::ledger::{Millis, millis_at, time_at};
+use crate::time::millis::{Millis, millis_at, time_at};
 use crate::{Clock, Held, Job, Locks, SpawnedJob, locked};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

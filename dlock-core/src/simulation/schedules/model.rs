@@ -2,7 +2,7 @@
 //! `jobs/`.
 
 use super::times::Times;
-use crate::types::ledger::Millis;
+use crate::time::millis::Millis;
 use std::ops::Range;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

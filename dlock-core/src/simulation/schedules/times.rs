@@ -1,7 +1,7 @@
 //! [`Times`]: real schedules, whose times the model computes without the library's parser.
 
 use crate::Period;
-use crate::types::ledger::Millis;
+use crate::time::millis::Millis;
 use jiff::Timestamp;
 use jiff::civil::Date;
 use jiff::tz::TimeZone;

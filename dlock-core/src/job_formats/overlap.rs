@@ -76,7 +76,8 @@ impl Ledger {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::ledger::{Occasion, time_at};
+    use crate::job_formats::ledger::Occasion;
+    use crate::time::millis::time_at;
     use crate::types::note::{Note, decode};
     use crate::{FencingToken, JobHistory, LockKey};
 

@@ -1,7 +1,8 @@
 //! [`Run`]: one entry of a job's note.
 
-use super::{Millis, USUAL_SKEW, millis, time_at};
-use crate::types::span::Span;
+use super::USUAL_SKEW;
+use crate::job_formats::span::Span;
+use crate::time::millis::{Millis, millis, time_at};
 use crate::{Error, FencingToken, HolderId, JobRun, LostCause, RunState};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;

@@ -14,15 +14,14 @@ mod page;
 pub(crate) use page::Page;
 
 use super::ledger::{Ledger, Run};
-use super::note::{Note, encode, name_beside, stable_hash};
+use super::names::{name_beside, stable_hash};
+use crate::types::note::{ARCHIVE_PAGES, Note, encode};
 use crate::{Error, ErrorKind, LockKey, Result, RunState};
 use async_trait::async_trait;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, try_join_all};
 use page::Entry;
 
-/// A listing of jobs skips each note whose name contains this text.
-pub(crate) const PAGES: &str = "/dlock-done-";
 /// A name leaves this much room for the kind and the digits of a page.
 const MAX_DIGITS: usize = 20;
 const PAGES_BELOW: u64 = 4;
@@ -59,7 +58,7 @@ struct Place {
 
 impl Place {
     fn top(job: &LockKey, kind: Kind, index: u8) -> Result<Self> {
-        let start = name_beside(job, PAGES, MAX_DIGITS);
+        let start = name_beside(job, ARCHIVE_PAGES, MAX_DIGITS);
         let kind = if kind == Kind::Attempts { "tried-" } else { "" };
         Ok(Self { name: LockKey::new(format!("{start}{kind}{index:02x}"))?, level: 0 })
     }

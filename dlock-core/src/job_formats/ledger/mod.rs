@@ -9,8 +9,9 @@ pub(crate) use run::{Occasion, Run, Tally};
 
 use super::archive::Page;
 use super::job_run::JobStatus;
-use super::note::{Note, decode};
 use super::orders::Orders;
+use crate::time::millis::{Millis, millis_at, time_at};
+use crate::types::note::{Note, decode};
 use crate::{HolderId, JobHistory, LockKey, Result, RunState};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -24,21 +25,6 @@ pub(crate) const MAX_ID_BYTES: usize = 100;
 const HAS_ARCHIVED_ATTEMPTS: u64 = 0;
 /// Wall clocks that differ by more than this are wrong.
 pub(crate) const USUAL_SKEW: Duration = Duration::from_secs(300);
-
-/// Milliseconds since the Unix epoch.
-pub(crate) type Millis = u64;
-
-pub(crate) fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
-pub(crate) fn millis_at(time: SystemTime) -> Millis {
-    millis(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
-}
-
-pub(crate) fn time_at(millis: Millis) -> SystemTime {
-    SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(millis)).unwrap_or(SystemTime::UNIX_EPOCH)
-}
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Ledger {

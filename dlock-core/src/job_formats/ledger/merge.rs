@@ -2,8 +2,8 @@
 
 use super::{Ledger, Run};
 use crate::RunState;
-use crate::types::archive::Page;
-use crate::types::orders::Orders;
+use crate::job_formats::archive::Page;
+use crate::job_formats::orders::Orders;
 use std::cmp::Reverse;
 
 impl Ledger {

@@ -1,6 +1,7 @@
 //! [`Page`]: the text of one note of an archive. It does no I/O.
 
-use crate::types::ledger::{Millis, Occasion, Run, Tally};
+use crate::job_formats::ledger::{Occasion, Run, Tally};
+use crate::time::millis::Millis;
 use crate::types::note::Note;
 use crate::{FencingToken, RunState};
 use serde::{Deserialize, Serialize};

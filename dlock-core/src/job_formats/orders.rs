@@ -2,8 +2,8 @@
 //!
 //! The orders have a note of their own, and stay there, because stored jobs would otherwise lose their pause (rule N8).
 
-use super::ledger::{Millis, time_at};
 use super::span::Span;
+use crate::time::millis::{Millis, time_at};
 use crate::{JobPause, LockKey};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

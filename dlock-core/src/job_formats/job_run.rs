@@ -1,6 +1,6 @@
 //! [`JobRun`] and [`JobHistory`]: what the store remembers of a job.
 
-use super::info::{as_millis, as_rfc3339, key_as_text};
+use crate::types::info::{as_millis, as_rfc3339, key_as_text};
 use crate::{FencingToken, LockKey, LostCause};
 use serde::{Deserialize, Serialize, Serializer};
 use std::fmt;

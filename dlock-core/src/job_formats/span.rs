@@ -1,6 +1,6 @@
 //! [`Span`]: a stretch of the wall clock's time.
 
-use super::ledger::Millis;
+use crate::time::millis::Millis;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
