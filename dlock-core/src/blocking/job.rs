@@ -5,7 +5,7 @@ use crate::api::body::on_this_thread;
 use crate::api::spans;
 use crate::client::runtime::ClientRuntime;
 use crate::jobs::internal::spawn_uninterrupted;
-use crate::jobs::job::{outcome, verdict};
+use crate::jobs::outcome::{outcome, verdict};
 use crate::types::mutex::locked;
 use crate::{Error, Held, IntoLock, JobHistory, JobOutcome, JobRun, Period, Result, RunState};
 use std::fmt::Display;

@@ -1,28 +1,18 @@
 //! [`Job`]: the settings of a job, and its calls.
 
-use super::attempts::Allowance;
-use super::call::{JobCall, Try};
+use super::call::Try;
 use super::crontab::LineOptions;
 use super::notes::JobNotes;
-use super::report::Report;
-use super::rules::{Replica, Rules};
+use super::outcome::{JobOutcome, outcome, verdict};
 use crate::api::body::until_lost;
 use crate::api::spans;
-use crate::backend::{Note, random_id};
 use crate::client::runtime::{cooperate, cooperative};
-use crate::job_formats::ledger::{self, Occasion};
-use crate::job_formats::span::Span;
-use crate::patterns::into_lock::check_client;
-use crate::time::millis::{Millis, millis, millis_at};
-use crate::types::label;
-use crate::types::note::MOVE_KEYS;
+use crate::job_formats::ledger;
 use crate::user_input::bare;
 use crate::{
-    BoxFuture, Error, ErrorKind, Held, HolderId, IntoLock, JobGuard, JobRun, Lock, LockInfo, LockKey, Locks, Mode,
-    Moment, Period, Request, Result, RunState,
+    BoxFuture, Error, Held, HolderId, IntoLock, JobGuard, JobRun, Lock, Locks, Mode, Moment, Period, Result, RunState,
 };
 use futures_util::TryFutureExt;
-use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tracing::Instrument;
@@ -96,41 +86,6 @@ pub(super) enum Caller {
         outer: Vec<HolderId>,
     },
     CrontabLine(LineOptions),
-}
-
-/// What a call of a [`Job`] has done.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[must_use = "the work may not have run; only after `wait` is it done in any case"]
-#[non_exhaustive]
-pub enum JobOutcome<T> {
-    /// This caller ran the work. From [`Job::begin`]: this caller must run it.
-    Ran(T),
-    /// This earlier run has done the work.
-    AlreadyDone(JobRun),
-    /// Another caller holds the job's lock, and may still fail. A caller that [waits](Job::wait) never gets this.
-    /// Neither does a caller with an id while the job runs for another id: that caller waits for its turn.
-    RunningElsewhere(LockInfo),
-}
-
-impl<T> JobOutcome<T> {
-    /// Returns the value of [`Ran`](Self::Ran), or else the same outcome.
-    #[allow(clippy::result_large_err, reason = "it is no error")]
-    pub(crate) fn ran<U>(self) -> Result<T, JobOutcome<U>> {
-        match self {
-            Self::Ran(value) => Ok(value),
-            Self::AlreadyDone(run) => Err(JobOutcome::AlreadyDone(run)),
-            Self::RunningElsewhere(info) => Err(JobOutcome::RunningElsewhere(info)),
-        }
-    }
-}
-
-impl JobOutcome<JobGuard> {
-    fn started(mut self) -> Self {
-        if let Self::Ran(guard) = &mut self {
-            guard.start();
-        }
-        self
-    }
 }
 
 impl Job {
@@ -224,15 +179,15 @@ impl Job {
         self
     }
 
-    /// Like [`wait`](Self::wait), but fails with [`TimedOut`](ErrorKind::TimedOut) after this time. Until then, the
-    /// call also retries during an outage.
+    /// Like [`wait`](Self::wait), but fails with [`TimedOut`](crate::ErrorKind::TimedOut) after this time. Until
+    /// then, the call also retries during an outage.
     pub fn wait_at_most(mut self, limit: Duration) -> Self {
         self.lock = self.lock.wait_at_most(limit);
         self.wait()
     }
 
     /// Sets the maximum number of attempts per period or id, across all machines. Once they are exhausted, calls fail
-    /// with [`OutOfAttempts`](ErrorKind::OutOfAttempts).
+    /// with [`OutOfAttempts`](crate::ErrorKind::OutOfAttempts).
     ///
     /// Every start counts, even if the run crashes or is cancelled, unless its client knows that your code was never
     /// called. So use `attempts(1)` for work that must run at most once. Changing the schedule does not reset the
@@ -267,8 +222,8 @@ impl Job {
     /// Checks the settings, without a request.
     ///
     /// # Errors
-    /// [`InvalidConfig`](ErrorKind::InvalidConfig), or [`InvalidKey`](ErrorKind::InvalidKey). A job's key has at most
-    /// 200 bytes.
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig), or [`InvalidKey`](crate::ErrorKind::InvalidKey).
+    /// A job's key has at most 200 bytes.
     pub fn check(&self) -> Result<()> {
         self.call().map(drop)
     }
@@ -336,8 +291,8 @@ impl Job {
     /// [background](crate::Locks#shutdown). The history may show a cancelled run.
     ///
     /// # Errors
-    /// The errors of [`Lock::acquire`] and [`check`](Self::check), [`OutOfAttempts`](ErrorKind::OutOfAttempts) and
-    /// [`Paused`](ErrorKind::Paused).
+    /// The errors of [`Lock::acquire`] and [`check`](Self::check),
+    /// [`OutOfAttempts`](crate::ErrorKind::OutOfAttempts) and [`Paused`](crate::ErrorKind::Paused).
     pub fn begin(&self) -> impl Future<Output = Result<JobOutcome<JobGuard>>> + Send + use<> {
         self.begin_unstarted().map_ok(JobOutcome::started)
     }
@@ -361,7 +316,7 @@ impl Job {
     ///
     /// # Errors
     /// The errors of [`begin`](Self::begin). Another lock than the job's is
-    /// [`InvalidConfig`](ErrorKind::InvalidConfig).
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig).
     pub async fn begin_with(&self, held: &Held) -> Result<JobOutcome<JobGuard>> {
         let call = self.call()?;
         let JobNotes { store, name, .. } = &call.notes;
@@ -394,131 +349,4 @@ impl Job {
         cooperate().await;
         Ok(call.done_in(&ledger?))
     }
-
-    pub(super) fn notes(&self) -> Result<JobNotes> {
-        check_client(&self.lock, &self.locks)?;
-        let name = self.locks.0.key(&self.lock.0.key)?;
-        check_name(&name)?;
-        Ok(JobNotes::new(self.locks.0.store.clone(), name))
-    }
-
-    /// A call that something else has started, perhaps a little early.
-    pub(super) fn call(&self) -> Result<JobCall> {
-        self.call_with(self.due_at.unwrap_or(self.locks.clock().wall()), Period::for_call_at)
-    }
-
-    /// A replica that spawns this job at the time `since`.
-    pub(super) fn replica(&self, since: Millis) -> Replica {
-        let late = if let Caller::CrontabLine(line) = &self.caller { line.late.map(millis) } else { None };
-        Replica { since, starts_at_once: self.schedule.is_none(), late, ..Replica::default() }
-    }
-
-    /// A call of a spawned job, for the present period.
-    pub(super) fn spawned_call(&self, replica: Replica) -> Result<JobCall> {
-        let mut call = self.call_with(self.locks.clock().wall(), Period::span_at)?;
-        call.rules.replica = Some(replica);
-        call.rules.allowance = match (self.attempts, &self.caller) {
-            (Some(limit), _) => Allowance::Starts(limit),
-            (None, Caller::CrontabLine(_)) => Allowance::OF_CRONTAB,
-            (None, _) if self.schedule.is_some() => Allowance::OF_SCHEDULE,
-            (None, _) => Allowance::OF_PERIOD,
-        };
-        Ok(call)
-    }
-
-    pub(super) fn warn_of_monday(&self, report: &Report) {
-        if self.period.as_ref().is_some_and(Period::is_cron_week) {
-            report.week_begins_on_monday();
-        }
-    }
-
-    pub(super) fn stored_label(&self) -> String {
-        label::cut(&label::unescape(&self.lock.0.label()), Request::MAX_LABEL_BYTES)
-    }
-
-    fn call_with(&self, time: SystemTime, select: fn(&Period, Millis) -> Result<Span>) -> Result<JobCall> {
-        let notes = match &self.id {
-            Some(id) if !self.is_forced => self.notes()?.for_id(id),
-            id => self.notes()?.counting(id.as_deref()),
-        };
-        if self.lock.0.mode != Some(Mode::Exclusive) || self.lock.0.at_least.is_some_and(|time| !time.is_zero()) {
-            return Err(Error::invalid_config("a job needs an exclusive lock without at_least; remove that setting"));
-        }
-        if self.period.is_some() && self.schedule.is_some() {
-            return Err(Error::invalid_config("the job has a schedule and once_per; use one of them"));
-        }
-        let period = self.schedule.as_ref().or(self.period.as_ref());
-        let occasion = match (period, &self.id) {
-            (Some(_), Some(_)) => return Err(Error::invalid_config("the job has a period and an id; use one of them")),
-            (Some(period), None) => Some(period.occasion(select(period, millis_at(time))?)?),
-            (None, Some(id)) => Some(checked_id(id)?),
-            (None, None) => None,
-        };
-        if self.attempts == Some(0) {
-            return Err(Error::invalid_config("with 0 attempts, the job would never run; use at least 1"));
-        }
-        if self.attempts.is_some() && occasion.is_none() {
-            return Err(Error::invalid_config("attempts are counted per period or id; add once_per or once_for"));
-        }
-        Ok(JobCall {
-            report: Report::new(notes.name.clone(), occasion.as_ref(), notes.store.metrics.of_group(self.lock.0.group)),
-            notes,
-            rules: Rules {
-                period: period.cloned(),
-                times: period.map(|period| period.to_text(millis_at(time))),
-                allowance: self.attempts.map_or(Allowance::Unlimited, Allowance::Starts),
-                is_forced: self.is_forced,
-                call: u32::try_from(random_id() >> 32).ok(),
-                replica: None,
-            },
-            occasion,
-            label: self.stored_label(),
-            max_hold_from_history: self.max_hold_from_history,
-        })
-    }
-}
-
-/// What the history says of a body that has ended. The body's error may contain secrets, so it is not stored.
-pub(crate) fn verdict<T, E>(output: &std::thread::Result<Result<T, E>>) -> (RunState, &'static str) {
-    match output {
-        Ok(Ok(_)) => (RunState::Succeeded, ""),
-        Ok(Err(_)) => (RunState::Failed, ""),
-        Err(_) => (RunState::Failed, "the body panicked"),
-    }
-}
-
-/// What the caller gets. `kept` says whether the lock was valid when the body ended.
-pub(crate) fn outcome<T, E: From<Error>>(
-    output: std::thread::Result<Result<T, E>>,
-    kept: Result<()>,
-) -> Result<JobOutcome<T>, E> {
-    let value = output.unwrap_or_else(|panic| resume_unwind(panic))?;
-    kept?;
-    Ok(JobOutcome::Ran(value))
-}
-
-fn check_name(name: &LockKey) -> Result<()> {
-    let bytes = name.as_str().len();
-    let wrong = if bytes > Note::MAX_NAME_BYTES {
-        format!("the job's key has {bytes} bytes with the prefix; use at most {}", Note::MAX_NAME_BYTES)
-    } else if name.as_str().starts_with(MOVE_KEYS) {
-        format!("keys that begin with {MOVE_KEYS} are dlock's own; give the job another key")
-    } else {
-        return Ok(());
-    };
-    Err(Error::new(ErrorKind::InvalidKey, wrong))
-}
-
-fn checked_id(id: &str) -> Result<Occasion> {
-    // JSON needs two bytes for each of these.
-    let bytes = id.len() + id.matches(['"', '\\']).count();
-    Err(Error::invalid_config(if id.is_empty() {
-        "the job's id is empty; give an id such as schema-42".to_owned()
-    } else if bytes > Job::MAX_ID_BYTES {
-        format!("the job's id takes {bytes} bytes; use at most {}, for example a hash", Job::MAX_ID_BYTES)
-    } else if let Some(at) = id.find(char::is_control) {
-        format!("the job's id has a control character at byte {at}; remove it")
-    } else {
-        return Ok(Occasion::Id(id.to_owned()));
-    }))
 }

@@ -17,6 +17,8 @@
 //! | module | job |
 //! |---|---|
 //! | `job` | the settings, and the public calls |
+//! | `checks` | checks the settings, and turns them into a call |
+//! | `outcome` | what the caller gets |
 //! | `call` | one call of a job, and its outcomes |
 //! | `start` | gets the lock for one call |
 //! | `guard` | records the beginning and the end of one run |
@@ -38,6 +40,7 @@ mod attempts;
 #[cfg(feature = "calendar")]
 mod calendar;
 mod call;
+mod checks;
 mod command;
 pub(crate) mod crontab;
 pub(crate) mod guard;
@@ -46,6 +49,7 @@ pub(crate) mod internal;
 pub(crate) mod job;
 mod notes;
 mod old_ids;
+pub(crate) mod outcome;
 mod outlook;
 pub(crate) mod overlap;
 pub(crate) mod period;
