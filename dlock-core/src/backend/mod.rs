@@ -20,6 +20,7 @@ pub(crate) mod cancel;
 pub(crate) mod capabilities;
 pub(crate) mod engine;
 pub mod input;
+pub(crate) mod labels_only;
 pub(crate) mod lease;
 pub(crate) mod listing;
 pub(crate) mod note_scan;

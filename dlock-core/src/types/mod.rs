@@ -8,7 +8,6 @@ pub(crate) mod host;
 pub(crate) mod info;
 pub(crate) mod key;
 pub(crate) mod label;
-pub(crate) mod labels_only;
 pub(crate) mod location;
 pub(crate) mod lost_cause;
 pub(crate) mod mode;

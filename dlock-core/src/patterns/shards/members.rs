@@ -2,8 +2,8 @@
 //! a plan needs.
 
 use super::{POLL, Shards};
+use crate::backend::labels_only::labels_only;
 use crate::backend::random_id;
-use crate::types::labels_only::labels_only;
 use crate::{ErrorKind, Held, HolderInfo, Lock, LockGuard, Result, locked};
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
