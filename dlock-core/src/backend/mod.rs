@@ -8,8 +8,9 @@
 //!
 //! `examples/short-backend` in the repository implements the last two traits on a real server.
 //!
-//! A [`Driver`] with a [`StoreTable`] gives the backend its URLs. [`input`] reads TLS settings, secrets and files. The
-//! `dlock-conformance` crate tests the backend. For a step-by-step guide, see `dlocks::manual::add_a_store`.
+//! A [`Driver`] with a [`StoreTable`] gives the backend its URLs. [`input`] reads TLS settings, secrets and files, and
+//! [`Risk`] reads `allow_two_holders`. The `dlock-conformance` crate tests the backend. For a step-by-step guide, see
+//! `dlocks::manual::add_a_store`.
 //!
 //! Every backend must use the [error kinds](#error-kinds) below, and meet the [checklist](#checklist).
 //!
@@ -42,6 +43,7 @@ pub use crate::types::fork::{Process, random_id};
 pub use crate::types::host::Host;
 pub use crate::types::mutex::locked;
 pub use crate::types::note::Note;
+pub use crate::url::risks::Risk;
 pub use crate::url::table::{Parameter, PathKind, Property, StoreTable};
 pub use cancel::Cancel;
 pub use capabilities::{Capabilities, InspectFields, Lifetime, TokenSurvives, TtlRange, Wake};

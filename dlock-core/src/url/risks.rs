@@ -8,7 +8,24 @@ const NAME: &str = "allow_two_holders";
 const VARIABLE: &str = "DLOCK_ALLOW_TWO_HOLDERS";
 
 /// An event that can give a lock two holders, unless the client waits or refuses the store.
+///
+/// Users turn such a protection off with the URL parameter `allow_two_holders`, or with the variable
+/// `DLOCK_ALLOW_TWO_HOLDERS`. If your store has a protection, add [`parameter`](Self::parameter) to its table, and ask
+/// [`accepted_by`](Self::accepted_by) when you connect:
+///
+/// ```
+/// use dlock_core::backend::{Parameter, PathKind, Risk, StoreTable};
+///
+/// const PARAMETERS: &[Parameter] = &[Risk::parameter("`restart`: grant locks at once after the server's start.")];
+/// static TABLE: StoreTable = StoreTable::new("mine", &["mine"], PathKind::Folder).parameters(PARAMETERS);
+///
+/// let url: dlock_core::StoreUrl = "mine://host?allow_two_holders=restart".parse()?;
+/// let pauses_after_restart = !Risk::Restart.accepted_by(&url)?;
+/// assert!(!pauses_after_restart);
+/// # Ok::<(), dlock_core::Error>(())
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Risk {
     /// A server starts again without its data.
     Restart,
@@ -44,8 +61,9 @@ impl Risk {
         Ok(accepted.contains(&self))
     }
 
-    /// Marks the URL for a client that frees locks or moves them away. Connecting then neither refuses a store for
-    /// these risks nor waits, but grants keep their protections. The mark is not part of the URL's text.
+    /// No API. Sets the mark of [`is_waived_at_connect`](Self::is_waived_at_connect), which is not part of the URL's
+    /// text.
+    #[doc(hidden)]
     pub fn waive_at_connect(url: &StoreUrl) -> StoreUrl {
         let mut url = url.clone();
         url.spelling.waives_risks_at_connect = true;
@@ -53,12 +71,13 @@ impl Risk {
         url
     }
 
-    /// Whether the URL has the mark of [`waive_at_connect`](Self::waive_at_connect).
+    /// Whether the client connects only to free locks, as `dlock break` does, or to move them away. Then neither refuse
+    /// the store for a risk nor wait while you connect. Each grant must still have its protections.
     pub fn is_waived_at_connect(url: &StoreUrl) -> bool {
         url.spelling.waives_risks_at_connect
     }
 
-    /// What a user writes to accept this risk, for the end of a message.
+    /// What a user writes to accept this risk, such as `allow_two_holders=restart`. End a refusal with it.
     pub fn setting(self) -> String {
         format!("{NAME}={}", self.word())
     }

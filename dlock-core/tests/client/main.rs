@@ -26,6 +26,7 @@ mod record_properties;
 #[path = "../../../conformance-tests/src/refusals.rs"]
 #[allow(unreachable_pub)]
 mod refusals;
+mod risks;
 mod runtimes;
 mod stopwatch;
 mod unpolled;
