@@ -1,6 +1,8 @@
 //! The engine for stores with sessions. [`crate::backend::session`] explains it.
 
 mod backend;
+#[cfg(test)]
+pub(crate) mod fake_store;
 mod finished_job;
 mod keep_alive;
 mod lease;
@@ -9,6 +11,8 @@ mod open_session;
 mod parking;
 mod pool;
 mod queue;
+#[cfg(test)]
+mod tests;
 mod watching;
 
 pub use backend::SessionBackend;

@@ -1,10 +1,12 @@
 //! Tests crowds of tasks, holders and keys, and the limits of tokens.
 
-use crate::support::{Hooked, SECOND, Step, client, expect_empty, queued};
+use crate::support::fake_backend::{FakeBackend, Step};
+use crate::support::{SECOND, client, expect_empty, queued};
 use dlock_core::backend::record::Record;
 use dlock_core::backend::{Attempt, LockBackend, Request};
 use dlock_core::memory::Memory;
 use dlock_core::{Clock, ErrorKind, Lock, LockKey, Locks, Moment};
+use futures_util::FutureExt;
 use futures_util::future::try_join_all;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -42,19 +44,16 @@ async fn burst_of_keys_has_a_limited_number_of_unanswered_requests() {
     let in_flight = Arc::new(AtomicUsize::new(0));
     let most = Arc::new(AtomicUsize::new(0));
     let counted = most.clone();
-    let mut backend = Hooked::new(move |step, _| {
-        let (in_flight, most) = (in_flight.clone(), most.clone());
-        Box::pin(async move {
-            if matches!(step, Step::Try | Step::Acquire) {
-                most.fetch_max(in_flight.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
-                tokio::time::sleep(SECOND / 10).await;
-                in_flight.fetch_sub(1, Ordering::SeqCst);
-            }
-            Ok(())
-        })
-    });
     // With real time, a busy machine would make some requests look overtaken, and these lose their slots.
-    backend.memory = Memory::with_clock(Clock::manual());
+    let backend = FakeBackend::with_clock(&Clock::manual()).on(&[Step::Try, Step::Acquire], move |_| {
+        let (in_flight, most) = (in_flight.clone(), most.clone());
+        async move {
+            most.fetch_max(in_flight.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+            tokio::time::sleep(SECOND / 10).await;
+            in_flight.fetch_sub(1, Ordering::SeqCst);
+            Ok(())
+        }
+    });
     let locks = Locks::new(backend).unwrap();
     let waited = try_join_all((0..1_500).map(|key| locks.lock(format!("w{key}")).acquire()));
     let tried = try_join_all((0..1_500).map(|key| locks.lock(format!("t{key}")).try_acquire()));
@@ -93,12 +92,9 @@ async fn timeout_names_only_a_few_holders() {
 async fn shared_lease_reserves_only_the_tokens_of_its_tasks() {
     let requested = Arc::new(Mutex::new(Vec::new()));
     let recorded = requested.clone();
-    let backend = Hooked::new(move |step, request| {
-        recorded.lock().unwrap().extend((step == Step::Acquire).then_some(request.tokens()));
-        Box::pin(async {
-            tokio::task::yield_now().await;
-            Ok(())
-        })
+    let backend = FakeBackend::new().on(Step::ACQUISITION, move |call| {
+        recorded.lock().unwrap().extend((call.step == Step::Acquire).then_some(call.request().tokens()));
+        tokio::task::yield_now().map(Ok)
     });
     let reader = Locks::new(backend).unwrap().lock("a").shared();
     drop(try_join_all((0..400).map(|_| reader.acquire())).await.unwrap());

@@ -1,9 +1,10 @@
 //! Tests with a store that rejects requests, or loses or delays its replies.
 
 use crate::stopwatch::timed;
-use crate::support::{Hooked, SECOND, Step, client, poll_once, queued};
-use dlock_core::memory::Memory;
+use crate::support::fake_backend::{FakeBackend, Step};
+use crate::support::{SECOND, client, poll_once, queued};
 use dlock_core::{Clock, Effect, Error, ErrorKind, HolderId, Locks, Result};
+use futures_util::FutureExt;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -13,17 +14,20 @@ fn unavailable() -> Error {
     Error::new(ErrorKind::Unavailable, "the server has no memory left")
 }
 
-/// Creates a store that rejects all requests while `refuses` is `true`. The returned receiver contains the number of
-/// rejected requests.
-fn refusing(refuses: &watch::Sender<bool>) -> (Arc<Hooked>, watch::Receiver<usize>) {
+fn lost_reply() -> Result<()> {
+    Err(unavailable().with_effect(Effect::Unknown))
+}
+
+/// Creates a store that rejects all requests for locks while `refuses` is `true`. The returned receiver contains the
+/// number of rejected requests.
+fn refusing(clock: &Clock, refuses: &watch::Sender<bool>) -> (Arc<FakeBackend>, watch::Receiver<usize>) {
     let refuses = refuses.subscribe();
-    let count = watch::Sender::new(0);
-    let refused = count.subscribe();
-    let hook = move |step, _: &_| -> futures_core::future::BoxFuture<'static, Result<()>> {
+    let (count, refused) = watch::channel(0);
+    let backend = FakeBackend::with_clock(clock).on(Step::ACQUISITION, move |call| {
         let mut refuses = refuses.clone();
         let count = count.clone();
-        Box::pin(async move {
-            if step == Step::Wait {
+        async move {
+            if call.step == Step::Wait {
                 // A call that is already waiting fails when the store begins to reject requests.
                 refuses.wait_for(|refuses| *refuses).await.unwrap();
             }
@@ -32,14 +36,14 @@ fn refusing(refuses: &watch::Sender<bool>) -> (Arc<Hooked>, watch::Receiver<usiz
             }
             count.send_modify(|count| *count += 1);
             Err(unavailable())
-        })
-    };
-    (Arc::new(Hooked::new(hook)), refused)
+        }
+    });
+    (Arc::new(backend), refused)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn refused_requests_are_never_reported_as_contention() {
-    let (backend, _) = refusing(&watch::Sender::new(true));
+    let (backend, _) = refusing(&Clock::system(), &watch::Sender::new(true));
     let locks = Locks::builder(backend).op_timeout(SECOND / 5).build().unwrap();
     let error = crate::refusals::assert_never_contended(&locks, "no memory").await;
     assert!(error.chain().to_string().contains("no memory left"), "the cause is missing: {}", error.chain());
@@ -48,7 +52,7 @@ async fn refused_requests_are_never_reported_as_contention() {
 #[tokio::test]
 async fn an_outage_during_the_wait_is_not_reported_as_contention() {
     let refuses = watch::Sender::new(false);
-    let (backend, _) = refusing(&refuses);
+    let (backend, _) = refusing(&Clock::system(), &refuses);
     let locks = Locks::builder(backend.clone()).build().unwrap();
     let _holder = client(&backend.memory).lock("a").acquire().await.unwrap();
     let waiting = tokio::spawn(locks.lock("a").wait_at_most(3 * SECOND).acquire());
@@ -62,9 +66,8 @@ async fn an_outage_during_the_wait_is_not_reported_as_contention() {
 #[tokio::test]
 async fn an_outage_is_reported_to_all_tasks_at_once() {
     let refuses = watch::Sender::new(false);
-    let (mut backend, _) = refusing(&refuses);
     let clock = Clock::manual();
-    Arc::get_mut(&mut backend).unwrap().memory = Memory::with_clock(clock.clone());
+    let (backend, _) = refusing(&clock, &refuses);
     let locks = Locks::builder(backend.clone()).outage(SECOND).build().unwrap();
     let _holder = client(&backend.memory).lock("a").acquire().await.unwrap();
     let waiting: Vec<_> = (0..10).map(|_| tokio::spawn(locks.lock("a").acquire())).collect();
@@ -82,9 +85,9 @@ async fn an_outage_is_reported_to_all_tasks_at_once() {
 async fn waiting_task_survives_an_outage_that_begins_between_two_leases() {
     // The store grants the first task's request and rejects the next five requests.
     let requests = AtomicUsize::new(0);
-    let backend = Arc::new(Hooked::new(move |step, _| {
-        let is_refused = step == Step::Acquire && (1..=5).contains(&requests.fetch_add(1, Ordering::SeqCst));
-        Box::pin(async move { if is_refused { Err(unavailable()) } else { Ok(()) } })
+    let backend = Arc::new(FakeBackend::new().check(&[Step::Acquire], move |_| {
+        let is_refused = (1..=5).contains(&requests.fetch_add(1, Ordering::SeqCst));
+        if is_refused { Err(unavailable()) } else { Ok(()) }
     }));
     let locks = Locks::builder(backend.clone()).op_timeout(SECOND / 100).local_window(Duration::ZERO).build().unwrap();
     let holder = client(&backend.memory).lock("a").acquire().await.unwrap();
@@ -100,7 +103,7 @@ async fn waiting_task_survives_an_outage_that_begins_between_two_leases() {
 #[tokio::test]
 async fn a_cancelled_call_does_not_fail_the_next_one() {
     let refuses = watch::Sender::new(true);
-    let (backend, mut refused) = refusing(&refuses);
+    let (backend, mut refused) = refusing(&Clock::system(), &refuses);
     let locks = Locks::builder(backend).build().unwrap();
     let mut cancelled = locks.lock("a").acquire();
     tokio::select! {
@@ -128,26 +131,20 @@ async fn withdrawals_after_an_outage_do_not_flood_the_store() {
     let total = watch::Sender::new(0);
     let mut received = total.subscribe();
     let counted = most.clone();
-    let backend = Hooked::new(move |step, _| {
+    let backend = FakeBackend::new().check(&[Step::TryReply], |_| lost_reply()).on(&[Step::Withdraw], move |_| {
         let in_flight = in_flight.clone();
         let most = most.clone();
         let total = total.clone();
-        Box::pin(async move {
-            match step {
-                Step::TryReply => Err(unavailable().with_effect(Effect::Unknown)),
-                Step::Withdraw => {
-                    most.fetch_max(in_flight.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
-                    // Reply slowly, so that the test notices if the client sends too many requests at once.
-                    for _ in 0..2 * CALLS {
-                        tokio::task::yield_now().await;
-                    }
-                    in_flight.fetch_sub(1, Ordering::SeqCst);
-                    total.send_modify(|total| *total += 1);
-                    Ok(())
-                }
-                _ => Ok(()),
+        async move {
+            most.fetch_max(in_flight.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+            // Reply slowly, so that the test notices if the client sends too many requests at once.
+            for _ in 0..2 * CALLS {
+                tokio::task::yield_now().await;
             }
-        })
+            in_flight.fetch_sub(1, Ordering::SeqCst);
+            total.send_modify(|total| *total += 1);
+            Ok(())
+        }
     });
     let locks = Locks::builder(Arc::new(backend)).op_timeout(Duration::from_millis(10)).build().unwrap();
     let calls = (0..CALLS).map(|key| locks.lock(key.to_string()).try_acquire());
@@ -164,16 +161,13 @@ async fn old_holder_id_is_withdrawn_while_the_new_one_waits() {
     let attempts = AtomicUsize::new(0);
     let withdrawals = watch::Sender::new(0);
     let mut withdrawn = withdrawals.subscribe();
-    let backend = Arc::new(Hooked::new(move |step, request| {
-        match step {
-            Step::Acquire if attempts.fetch_add(1, Ordering::SeqCst) == 0 => {
-                return Box::pin(async { Err(unavailable().with_effect(Effect::Unknown)) });
-            }
-            Step::Acquire => drop(request.restart_with_new_id()),
-            Step::Withdraw => withdrawals.send_modify(|count| *count += 1),
-            _ => {}
+    let backend = Arc::new(FakeBackend::new().check(&[Step::Acquire, Step::Withdraw], move |call| {
+        match call.step {
+            Step::Acquire if attempts.fetch_add(1, Ordering::SeqCst) == 0 => return lost_reply(),
+            Step::Acquire => drop(call.request().restart_with_new_id()),
+            _ => withdrawals.send_modify(|count| *count += 1),
         }
-        Box::pin(async { Ok(()) })
+        Ok(())
     }));
     let _holder = client(&backend.memory).lock("a").acquire().await.unwrap();
     let _waiting = tokio::spawn(Locks::builder(backend).build().unwrap().lock("a").acquire());
@@ -189,38 +183,34 @@ async fn withdrawing_an_expired_acquisition_leaves_the_next_one_alone() {
     let may_withdraw = watch::Sender::new(false);
     let tried = Arc::new(Mutex::new(Vec::<HolderId>::new()));
     let withdrawn = watch::Sender::new(Vec::<HolderId>::new());
-    let backend = Hooked::new({
-        let tried = tried.clone();
-        let withdrawn = withdrawn.clone();
-        let may_withdraw = may_withdraw.subscribe();
-        move |step, request| {
-            let holder = request.holder();
-            match step {
-                Step::Try => tried.lock().unwrap().push(holder),
-                Step::TryReply => match attempts.fetch_add(1, Ordering::SeqCst) {
-                    0 => return Box::pin(async { Err(unavailable().with_effect(Effect::Unknown)) }),
-                    1 => {
-                        return Box::pin(async {
-                            tokio::time::sleep(TTL).await;
-                            Ok(())
-                        });
-                    }
-                    _ => {}
-                },
-                Step::Withdraw => {
-                    let withdrawn = withdrawn.clone();
-                    let mut may_withdraw = may_withdraw.clone();
-                    return Box::pin(async move {
-                        may_withdraw.wait_for(|may| *may).await.unwrap();
-                        withdrawn.send_modify(|withdrawn| withdrawn.push(holder));
-                        Ok(())
-                    });
+    let tries = tried.clone();
+    let withdrawals = withdrawn.clone();
+    let permission = may_withdraw.subscribe();
+    let backend = FakeBackend::new()
+        .check(&[Step::Try], move |call| {
+            tries.lock().unwrap().push(call.request().holder());
+            Ok(())
+        })
+        .on(&[Step::TryReply], move |_| {
+            let attempt = attempts.fetch_add(1, Ordering::SeqCst);
+            async move {
+                match attempt {
+                    0 => lost_reply(),
+                    1 => tokio::time::sleep(TTL).map(Ok).await,
+                    _ => Ok(()),
                 }
-                _ => {}
             }
-            Box::pin(async { Ok(()) })
-        }
-    });
+        })
+        .on(&[Step::Withdraw], move |call| {
+            let holder = call.request().holder();
+            let withdrawals = withdrawals.clone();
+            let mut permission = permission.clone();
+            async move {
+                permission.wait_for(|may| *may).await.unwrap();
+                withdrawals.send_modify(|withdrawn| withdrawn.push(holder));
+                Ok(())
+            }
+        });
     let locks = Locks::builder(Arc::new(backend)).op_timeout(30 * SECOND).build().unwrap();
     let guard = locks.lock("a").ttl(TTL).try_acquire().await.unwrap().expect("the lock is free");
     may_withdraw.send_replace(true);

@@ -1,16 +1,13 @@
 //! The safety clauses of rule E14. In each test, a first request keeps the record busy, so that the others gather.
 
-use crate::fake_store::{FakeGates, FakeStore, Profile};
+use crate::support::fake_gate::FakeGate;
+use crate::support::fake_store::{FakeStore, Profile};
 use crate::support::{SECOND, poll_once};
-use async_trait::async_trait;
-use dlock_core::__private::gate::{Entered, Gate, Gates, Take, Then, Visit};
-use dlock_core::backend::record::{Change, RecordBackend, RecordStore, SwapOutcome};
+use dlock_core::backend::record::RecordBackend;
 use dlock_core::backend::{Attempt, LockBackend, Request};
 use dlock_core::memory::Memory;
 use dlock_core::{Clock, Effect, HolderId, LockKey, Mode, Moment, Result};
 use futures_util::future::join_all;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 const ROUND_TRIP: Duration = Duration::from_millis(60);
@@ -108,43 +105,16 @@ async fn answer_without_a_write_needs_a_record_that_is_newer_than_the_call() {
     assert!(is_acquired(early) || is_acquired(late), "the lock was free during the whole second call");
 }
 
-/// Lets each client pass at once, and counts the writes through it.
-#[derive(Clone, Debug)]
-struct OpenGate {
-    memory: Memory,
-    writes: Arc<AtomicUsize>,
-}
-
-impl FakeGates for OpenGate {}
-
-#[async_trait]
-impl Gates<u64> for OpenGate {
-    async fn enter(&self, _: &Take, visit: &Visit) -> Result<Option<Entered<u64>>> {
-        let snapshot = self.memory.store().read(&visit.key, visit.answer_by).await?;
-        Ok(Some(Entered::new(Some(Box::new(self.clone())), snapshot)))
-    }
-}
-
-#[async_trait]
-impl Gate<u64> for OpenGate {
-    fn keep_until(&self, _: Moment) {}
-
-    async fn swap(&self, change: &Change<u64>, _: Option<&str>, _: Then) -> Option<Result<SwapOutcome<u64>>> {
-        let outcome = self.memory.store().swap(change).await;
-        self.writes.fetch_add(usize::from(matches!(outcome, Ok(SwapOutcome::Written { .. }))), Ordering::SeqCst);
-        Some(outcome)
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn withdrawal_shares_no_write_through_a_gate() {
     for is_release_first in [true, false] {
-        let gate = Arc::new(OpenGate { memory: Memory::with_clock(Clock::manual()), writes: Arc::default() });
-        let store = FakeStore::over(&gate.memory, Profile { gates: Some(gate.clone()), ..Profile::default() });
+        let memory = Memory::with_clock(Clock::manual());
+        let gate = FakeGate::over(&memory);
+        let store = FakeStore::over(&memory, Profile { gate: Some(gate.clone()), ..Profile::default() });
         store.delay_replies(ROUND_TRIP);
         let backend = RecordBackend::with_store(store.clone());
         let Attempt::Acquired(lease) = store.timed(backend.acquire(&writer())).await.0.unwrap() else { panic!("held") };
-        let before = gate.writes.load(Ordering::SeqCst);
+        let before = gate.writes();
         let [one, other] = [writer(), writer()];
         let first = begin(backend.withdraw(&one)).await;
         let withdrawal = begin(backend.withdraw(&other)).await;
@@ -158,7 +128,7 @@ async fn withdrawal_shares_no_write_through_a_gate() {
             store.timed(withdrawal).await.0.unwrap();
             store.timed(release).await.0.unwrap();
         }
-        assert_eq!((gate.writes.load(Ordering::SeqCst) - before, store.writes() - writes), (1, 1));
+        assert_eq!((gate.writes() - before, store.writes() - writes), (1, 1));
     }
 }
 

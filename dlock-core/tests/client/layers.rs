@@ -29,11 +29,12 @@ fn files(path: &Path) -> Vec<PathBuf> {
 
 /// Returns each file of a module with its code, without tests, comments and re-exports.
 fn code_of(module: &str) -> Vec<(PathBuf, String)> {
-    let is_test =
-        |file: &PathBuf| ["tests.rs", "simulation.rs", "session_ends.rs"].iter().any(|name| file.ends_with(name));
+    let is_test = |file: &PathBuf| {
+        ["tests.rs", "simulation.rs", "session_ends.rs", "fake_store.rs"].iter().any(|name| file.ends_with(name))
+    };
     let code = |file: &Path| {
         let text = std::fs::read_to_string(file).unwrap();
-        let lines = text.split("#[cfg(test)]\nmod tests").next().unwrap().lines().map(str::trim);
+        let lines = text.split("#[cfg(test)]\nmod tests {").next().unwrap().lines().map(str::trim);
         lines.filter(|line| !line.starts_with("//") && !line.starts_with("pub use ")).collect::<Vec<_>>().join("\n")
     };
     files(&sources().join(module))

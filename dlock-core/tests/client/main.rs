@@ -11,7 +11,6 @@ mod counters;
 mod crowds;
 mod distant;
 mod encodings;
-mod fake_store;
 mod faults;
 mod group_commit;
 mod layers;

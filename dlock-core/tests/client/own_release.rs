@@ -1,6 +1,7 @@
 //! What `try_acquire` does about its own client's releases, and about the other tasks of its thread.
 
-use crate::support::{Hooked, SECOND, Step, builder, client, poll_once};
+use crate::support::fake_backend::{FakeBackend, Step};
+use crate::support::{SECOND, builder, client, poll_once};
 use dlock_core::memory::Memory;
 use dlock_core::{Clock, ErrorKind, Locks};
 use futures_util::{FutureExt, StreamExt};
@@ -9,11 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 fn counting_tries() -> (Locks, Arc<AtomicUsize>) {
     let requests = Arc::new(AtomicUsize::new(0));
-    let counter = requests.clone();
-    let backend = Hooked::new(move |step, _| {
-        counter.fetch_add(usize::from(step == Step::Try), Ordering::Relaxed);
-        async { Ok(()) }.boxed()
-    });
+    let backend = FakeBackend::new().count(&[Step::Try], &requests);
     (Locks::new(backend).unwrap(), requests)
 }
 

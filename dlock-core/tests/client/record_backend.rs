@@ -1,7 +1,7 @@
 //! Tests [`RecordBackend`] on a store that counts its requests and can lose replies.
 
-use crate::fake_store::{FakeStore, Profile, Rival, Time};
 use crate::stopwatch::timed;
+use crate::support::fake_store::{FakeStore, Profile, Rival, Time};
 use dlock_core::backend::record::{Change, Entry, Holder, Record, RecordBackend, RecordStore, SwapOutcome};
 use dlock_core::backend::{Attempt, Lease, LockBackend, Release, Request};
 use dlock_core::memory::Memory;

@@ -1,6 +1,7 @@
 //! Tests clients in programs that block, park or lack a runtime, and clients whose store is down at the start.
 
-use crate::support::{Hooked, SECOND, Step, builder};
+use crate::support::fake_backend::{FakeBackend, Step};
+use crate::support::{SECOND, builder};
 use dlock_core::backend::{Capabilities, Driver, LockBackend};
 use dlock_core::memory::Memory;
 use dlock_core::{Config, Error, ErrorKind, LockKey, Locks, LostCause, Registry, blocking};
@@ -50,7 +51,7 @@ async fn client_on_its_own_thread_keeps_its_lock_while_the_only_runtime_is_block
 fn calls_on_a_client_whose_runtime_is_parked_end_and_name_the_cause() {
     let parked = single_thread();
     // Like a real connection, this backend needs a task on the client's runtime.
-    let backend = Hooked::new(|_, _| Box::pin(async { tokio::spawn(async { Ok(()) }).await.unwrap() }));
+    let backend = FakeBackend::new().on(Step::ACQUISITION, |_| async { tokio::spawn(async { Ok(()) }).await.unwrap() });
     let locks = parked.block_on(async { Locks::builder(Arc::new(backend)).op_timeout(SECOND / 10).build().unwrap() });
     let errors = single_thread().block_on(async {
         let limited = locks.lock("a").wait_at_most(SECOND / 10).acquire();
@@ -243,14 +244,7 @@ fn dropped_guard_frees_its_lock_while_its_task_blocks_the_worker() {
 #[test]
 fn dropped_attempt_frees_its_lock_while_its_task_blocks_the_worker() {
     let job = async {
-        let backend = Hooked::new(|step, _| {
-            Box::pin(async move {
-                if step == Step::TryReply {
-                    tokio::task::yield_now().await;
-                }
-                Ok(())
-            })
-        });
+        let backend = FakeBackend::new().yield_at(&[Step::TryReply]);
         let memory = backend.memory.clone();
         let locks = Locks::builder(Arc::new(backend)).build().unwrap();
         let mut attempt = Box::pin(locks.lock("a").try_acquire());
@@ -286,7 +280,7 @@ fn dropped_waiter_leaves_the_queue_while_its_task_blocks_the_worker() {
 #[test]
 fn request_goes_on_while_the_task_that_caused_it_blocks_the_worker() {
     let job = async {
-        let backend = Hooked::new(|_, _| Box::pin(tokio::time::sleep(SECOND / 100).map(Ok)));
+        let backend = FakeBackend::new().on(Step::ACQUISITION, |_| tokio::time::sleep(SECOND / 100).map(Ok));
         let memory = backend.memory.clone();
         let locks = Locks::new(backend).unwrap();
         let mut waiter = locks.lock("a").acquire();
@@ -298,12 +292,10 @@ fn request_goes_on_while_the_task_that_caused_it_blocks_the_worker() {
 
 #[test]
 fn busy_runtime_is_not_called_parked() {
-    let backend = Hooked::new(|_, _| {
-        Box::pin(async {
-            // Each request keeps the client's thread busy for a moment.
-            tokio::spawn(async { std::thread::sleep(SECOND / 500) }).await.unwrap();
-            Ok(())
-        })
+    let backend = FakeBackend::new().on(Step::ACQUISITION, |_| async {
+        // Each request keeps the client's thread busy for a moment.
+        tokio::spawn(async { std::thread::sleep(SECOND / 500) }).await.unwrap();
+        Ok(())
     });
     let locks = Locks::builder(Arc::new(backend)).op_timeout(SECOND).own_thread(true).build().unwrap();
     single_thread().block_on(async {

@@ -1,6 +1,7 @@
 //! Tests calls that the client's runtime finishes for their callers, with real threads and real time (rule T4).
 
-use crate::support::{Hooked, SECOND, Step};
+use crate::support::SECOND;
+use crate::support::fake_backend::{FakeBackend, Step};
 use dlock_core::Locks;
 use futures_util::FutureExt;
 use std::panic::AssertUnwindSafe;
@@ -8,11 +9,11 @@ use std::sync::Arc;
 use tokio::runtime::Builder;
 
 /// Each request waits for another thread, as those of `local:` do.
-fn with_own_thread() -> Hooked {
-    Hooked::new(|_, _| {
+fn with_own_thread() -> FakeBackend {
+    FakeBackend::new().on(Step::ACQUISITION, |_| {
         let (reply, replied) = tokio::sync::oneshot::channel();
         std::thread::spawn(move || reply.send(Ok(())));
-        Box::pin(replied.map(Result::unwrap))
+        replied.map(Result::unwrap)
     })
 }
 
@@ -55,14 +56,9 @@ async fn try_that_is_dropped_at_any_moment_of_its_help_leaves_nothing_behind() {
 #[tokio::test]
 async fn panic_of_the_backend_reaches_a_caller_that_polls_late() {
     let (about_to_panic, mut panics) = tokio::sync::mpsc::unbounded_channel();
-    let backend = Hooked::new(move |step, _| {
-        let about_to_panic = about_to_panic.clone();
-        Box::pin(async move {
-            tokio::task::yield_now().await;
-            about_to_panic.send(()).unwrap();
-            assert!(step != Step::Try, "a bug");
-            Ok(())
-        })
+    let backend = FakeBackend::new().yield_at(&[Step::Try]).check(&[Step::Try], move |_| {
+        about_to_panic.send(()).unwrap();
+        panic!("a bug")
     });
     let mut tried = Locks::new(backend).unwrap().lock("a").try_acquire();
     assert!((&mut tried).now_or_never().is_none());

@@ -106,7 +106,7 @@ async fn listing_checks_the_running_jobs_together() {
     let other = client(&memory);
     let _runs = try_join_all(keys(200).map(|key| other.job(key).begin())).await.unwrap();
     for (in_flight, most_round_trips) in [(None, 4), (Some(20), 10)] {
-        let builder = Locks::builder(Arc::new(distant.clone()));
+        let builder = Locks::builder(Arc::new(distant.connect()));
         let locks = if let Some(limit) = in_flight { builder.in_flight(limit) } else { builder }.build().unwrap();
         let (jobs, traffic) = distant.measure(locks.jobs("").try_collect::<Vec<_>>()).await;
         assert_eq!(jobs.unwrap().iter().filter(|job| job.runs[0].state == RunState::Running).count(), 200);
@@ -118,7 +118,7 @@ async fn listing_checks_the_running_jobs_together() {
 fn registry(stores: [&Distant; 2]) -> (Registry, [StoreUrl; 2]) {
     let driver = |schemes, store: &Distant| {
         let store = store.clone();
-        let connect = move |_| std::future::ready(Ok(Arc::new(store.reconnected()) as Arc<dyn LockBackend>)).boxed();
+        let connect = move |_| std::future::ready(Ok(Arc::new(store.connect()) as Arc<dyn LockBackend>)).boxed();
         Driver::new("distant", schemes, &[], connect)
     };
     let registry = Registry::new().with(driver(&["old"], stores[0])).with(driver(&["new"], stores[1]));

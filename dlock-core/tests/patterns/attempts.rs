@@ -1,8 +1,8 @@
 //! A limit on the attempts of a job.
 
 use crate::jobs::{begin, runs, states};
+use crate::support::fake_backend::FakeBackend;
 use crate::support::{SECOND, client, poll_once};
-use crate::watched::Watched;
 use crate::{events, pass, settle, with_time};
 use dlock_core::backend::NoteStore;
 use dlock_core::memory::Memory;
@@ -74,7 +74,7 @@ async fn beginning_that_was_never_confirmed_uses_no_attempt() {
         let clock = Clock::manual();
         let memory = Memory::with_clock(clock.clone());
         let switch = memory.clone();
-        let store = Watched::new(&memory).after_first_note(move || switch.set_available(false));
+        let store = FakeBackend::over(&memory).after_first_note(move || switch.set_available(false));
         let job = Locks::new(store).unwrap().job("a").once_for("x").attempts(1).wait_at_most(SECOND * 600);
         let call = tokio::spawn(job.run(async |_| Ok::<_, Error>(())));
         pass(&clock, outage).await;
@@ -89,7 +89,7 @@ async fn call_that_is_dropped_before_its_work_uses_no_attempt() {
     let clock = Clock::manual();
     let memory = Memory::with_clock(clock.clone());
     let switch = memory.clone();
-    let store = Watched::new(&memory).after_first_note(move || switch.set_available(false));
+    let store = FakeBackend::over(&memory).after_first_note(move || switch.set_available(false));
     let mut call = Box::pin(Locks::new(store).unwrap().job("a").once_for("x").attempts(1).begin());
     assert!(poll_once(&mut call).await.is_none());
     settle().await;

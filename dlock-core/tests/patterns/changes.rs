@@ -2,9 +2,13 @@
 
 use crate::fleet::{Fleet, period, time};
 use crate::jobs::runs;
+use crate::support::fake_backend::{FakeBackend, Step};
 use crate::support::{SECOND, client};
 use crate::{events, pass, settle};
 use dlock_core::{Held, Job, SpawnedJob};
+use futures_util::FutureExt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 const NIGHTLY: &str = "0 3 * * *";
 const MONTHLY: &str = "0 3 1 * *";
@@ -202,19 +206,17 @@ async fn job_that_was_removed_and_forgotten_waits_when_it_returns() {
 #[tokio::test(start_paused = true)]
 async fn replica_that_loses_the_race_for_a_note_neither_pauses_nor_writes_again() {
     let fleet = Fleet::at("03-01 12:00");
-    let requests = [(); 3].map(|()| {
-        let mut store = crate::watched::Watched::new(&fleet.memory);
-        store.write_delay = SECOND;
-        let requests = store.requests.clone();
+    let requests = Arc::new(AtomicUsize::new(0));
+    for _ in 0..3 {
+        let slow = FakeBackend::over(&fleet.memory).on(&[Step::SwapNote], |_| tokio::time::sleep(SECOND).map(Ok));
+        let store = slow.count(Step::CALLS, &requests);
         fleet.spawn(&dlock_core::Locks::new(store).unwrap().job("a").schedule(period(NIGHTLY)));
-        requests
-    });
+    }
     // Only tokio's time passes, so a pause would never end.
     tokio::time::sleep(SECOND * 10).await;
     let events = events::take();
     assert!(events.len() == 3 && events.iter().all(|event| event.starts_with("INFO the job waits")), "{events:?}");
-    let sent: usize = requests.iter().map(|count| count.load(std::sync::atomic::Ordering::Relaxed)).sum();
-    assert_eq!(sent, 5 + 6 + 6);
+    assert_eq!(requests.load(Ordering::Relaxed), 5 + 6 + 6);
 }
 
 #[tokio::test(start_paused = true)]

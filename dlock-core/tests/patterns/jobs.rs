@@ -1,7 +1,7 @@
 //! Jobs that record their runs.
 
-use crate::support::{Hooked, SECOND, Step, builder, client, expect_empty, poll_once, queued};
-use crate::watched::Watched;
+use crate::support::fake_backend::{FakeBackend, Step};
+use crate::support::{SECOND, builder, client, expect_empty, poll_once, queued};
 use crate::{events, pass, with_time};
 use dlock_core::memory::Memory;
 use dlock_core::{
@@ -141,15 +141,10 @@ fn blocking_job_that_has_lost_its_lock_is_not_done() {
 async fn job_that_was_not_polled_does_not_take_its_own_lock_for_a_run_elsewhere() {
     let clock = Clock::manual();
     let start = clock.now();
-    let timer = clock.clone();
     // The first attempt gets the lock, but neither learns of it nor gives it back for three seconds.
-    let mut store = Hooked::new(move |step, _| {
-        let is_slow = matches!(step, Step::TryReply | Step::Withdraw);
-        let until = if is_slow { start + 3 * SECOND } else { start };
-        let timer = timer.clone();
-        async move { timer.sleep_until(until).await }.map(Ok).boxed()
+    let store = FakeBackend::with_clock(&clock).on(&[Step::TryReply, Step::Withdraw], move |call| async move {
+        call.clock.sleep_until(start + 3 * SECOND).map(Ok).await
     });
-    store.memory = Memory::with_clock(clock.clone());
     let locks = Locks::new(store).unwrap();
     let job = locks.job("a").once_for("x");
     let mut run = Box::pin(runs(&job));
@@ -168,7 +163,7 @@ fn job_whose_lock_is_lost_while_its_beginning_is_confirmed_starts_again() {
         let clock = Clock::manual();
         let memory = Memory::with_clock(clock.clone());
         let other = blocking::Locks::new(memory.another_client()).unwrap().job("a").once_for("v1");
-        let store = Watched::new(&memory).after_first_note(move || {
+        let store = FakeBackend::over(&memory).after_first_note(move || {
             // The process is paused for longer than its TTL.
             clock.advance(31 * SECOND);
             if is_taken_over {

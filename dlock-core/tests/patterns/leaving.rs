@@ -1,9 +1,10 @@
 //! A call that reports the end of its wait has left the store's queue, so that its process may exit.
 
-use crate::support::{Hooked, SECOND, Step, client, expect_empty, poll_once};
+use crate::support::fake_backend::{FakeBackend, Step};
+use crate::support::{SECOND, client, expect_empty, poll_once};
 use crate::{events, pass, settle, with_time};
 use dlock_core::memory::Memory;
-use dlock_core::{Candidate, Clock, Error, ErrorKind, JobOutcome, LockBackend, Locks, Result, SpawnedJob, blocking};
+use dlock_core::{Candidate, Clock, Error, ErrorKind, JobOutcome, Locks, Result, SpawnedJob, blocking};
 use futures_util::FutureExt;
 use std::future::pending;
 use std::time::Duration;
@@ -42,29 +43,12 @@ impl World {
     }
 }
 
-fn slow_to_leave(memory: &Memory, delay: Duration) -> Hooked {
-    let clock = memory.clock();
-    let mut backend = Hooked::new(move |step, request| {
-        let clock = clock.clone();
-        let cancel = request.cancel().clone();
-        async move {
-            match step {
-                // The entry stays, and the client must withdraw it.
-                Step::Wait => {
-                    cancel.fired().await;
-                    Err(Error::new(ErrorKind::Unavailable, "the connection was lost"))
-                }
-                Step::Withdraw => {
-                    clock.sleep(delay).await;
-                    Ok(())
-                }
-                _ => Ok(()),
-            }
-        }
-        .boxed()
-    });
-    backend.memory = memory.another_client();
-    backend
+fn slow_to_leave(memory: &Memory, delay: Duration) -> FakeBackend {
+    // The entry stays, and the client must withdraw it.
+    FakeBackend::over(memory).delay(&[Step::Withdraw], delay).on(&[Step::Wait], |call| async move {
+        call.request().cancel().fired().await;
+        Err(Error::new(ErrorKind::Unavailable, "the connection was lost"))
+    })
 }
 
 #[derive(Clone, Copy, Debug)]

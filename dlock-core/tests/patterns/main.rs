@@ -38,7 +38,6 @@ mod tickets;
 mod twice;
 mod unclosed;
 mod unknown_errors;
-mod watched;
 #[cfg(feature = "calendar")]
 mod zones;
 
@@ -48,7 +47,8 @@ use dlock_test_kit::events;
 use futures_util::future::join_all;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
-use support::{Hooked, SECOND, Step, client};
+use support::fake_backend::{FakeBackend, Step};
+use support::{SECOND, client};
 
 /// Runs a future, and advances the clock whenever no task can go on. tokio's time must be paused.
 async fn with_time<T>(clock: &Clock, future: impl Future<Output = T>) -> T {
@@ -157,10 +157,9 @@ async fn label_does_not_make_a_plain_holder_part_of_a_scope() {
 #[tokio::test]
 async fn only_a_candidate_that_has_never_reached_its_store_gives_up() {
     static REFUSALS: AtomicUsize = AtomicUsize::new(1);
-    let locks = Locks::new(Hooked::new(|step, _| {
-        let refuse = |left: usize| left.checked_sub(1).filter(|_| step == Step::Acquire);
-        let refuses = REFUSALS.fetch_update(Ordering::SeqCst, Ordering::SeqCst, refuse).is_ok();
-        Box::pin(async move { if refuses { Err(Error::new(ErrorKind::Unauthorized, "no login")) } else { Ok(()) } })
+    let locks = Locks::new(FakeBackend::new().check(&[Step::Acquire], |_| {
+        let refuses = REFUSALS.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)).is_ok();
+        if refuses { Err(Error::new(ErrorKind::Unauthorized, "no login")) } else { Ok(()) }
     }));
     let election = locks.unwrap().election("a");
     assert_eq!(election.campaign("one").await.unwrap_err().kind(), ErrorKind::Unauthorized);

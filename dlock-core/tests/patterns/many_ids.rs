@@ -2,13 +2,14 @@
 
 use crate::jobs::{begin, runs};
 use crate::support::client;
-use crate::watched::Watched;
+use crate::support::fake_backend::{FakeBackend, Step};
 use crate::with_time;
 use dlock_core::backend::{LockBackend, Note};
 use dlock_core::memory::Memory;
 use dlock_core::{Clock, Config, Error, ErrorKind, Job, JobOutcome, LockKey, Locks, Registry, StoreMove, StoreUrl};
 use futures_util::TryStreamExt;
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 pub(crate) fn ids(name: &str, count: usize) -> Vec<String> {
     (0..count).map(|number| format!("{name}-{number}")).collect()
@@ -73,8 +74,8 @@ async fn second_deployment_repeats_none_of_33_migrations() {
 
 async fn ids_cost_little_and_survive_a_move(name: &str, count: usize) {
     let memory = Memory::named(name);
-    let store = Watched::new(&memory);
-    let requests = store.requests.clone();
+    let requests = Arc::new(AtomicUsize::new(0));
+    let store = FakeBackend::over(&memory).count(Step::CALLS, &requests);
     let locks = Locks::new(store).unwrap();
     locks.lock("first").acquire().await.unwrap().release().await.unwrap();
     let ids: Vec<_> = (0..count).map(|number| format!("{number:036}")).collect();
@@ -200,8 +201,11 @@ async fn forget_with_an_id_is_refused_if_other_ids_would_run_again() {
 
 /// A client that can write only this many notes.
 pub(crate) fn crashing(memory: &Memory, writes: usize) -> Job {
-    let store = Watched::new(memory);
-    store.writes_left.store(writes, Ordering::Relaxed);
+    let written = AtomicUsize::new(0);
+    let store = FakeBackend::over(memory).check(&[Step::SwapNote], move |_| {
+        let has_crashed = written.fetch_add(1, Ordering::Relaxed) >= writes;
+        if has_crashed { Err(Error::new(ErrorKind::Unavailable, "the client has crashed")) } else { Ok(()) }
+    });
     Locks::new(store).unwrap().job("a")
 }
 

@@ -3,9 +3,8 @@
 use crate::fleet::period;
 use crate::jobs::states;
 use crate::support::SECOND;
-use crate::watched::Watched;
+use crate::support::fake_backend::{FakeBackend, Step};
 use crate::{clock_start, events, pass};
-use dlock_core::memory::Memory;
 use dlock_core::{__private, Clock, Error, ErrorKind, HolderId, Job, Locks, RunState};
 use std::time::Duration;
 
@@ -18,8 +17,13 @@ const SLOW: Duration = Duration::from_millis(4);
 /// A job whose store takes these times for a lock and for a write of a note.
 fn job(clock: &Clock, lock_delay: Duration, write_delay: Duration) -> Job {
     events::take();
-    let mut store = Watched::new(&Memory::with_clock(clock.clone()));
-    (store.lock_delay, store.write_delay) = (lock_delay, write_delay);
+    let store = FakeBackend::with_clock(clock).on(&[Step::Acquire, Step::SwapNote], move |call| async move {
+        let delay = if call.step == Step::Acquire { lock_delay } else { write_delay };
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
+        }
+        Ok(())
+    });
     Locks::new(store).unwrap().job("a")
 }
 

@@ -1,8 +1,8 @@
 //! Periods that follow a schedule or the calendar.
 
 use crate::jobs::{begin, runs};
+use crate::support::fake_backend::FakeBackend;
 use crate::support::{SECOND, client};
-use crate::watched::Watched;
 use crate::{clock_start, events, settle, with_time};
 use dlock_core::memory::Memory;
 use dlock_core::{Clock, Error, ErrorKind, Held, Job, JobOutcome, Locks, Period};
@@ -196,9 +196,7 @@ async fn each_time_of_a_year_runs_once(zone: &str) {
     // For each schedule, the scheduled time of each run, and how late it began on the clock of its replica.
     let ran = Arc::new(Mutex::new(vec![Vec::new(); schedules.len()]));
     for clock in &clocks {
-        let mut store = Watched::new(&memory);
-        store.clock = clock.clone();
-        let locks = Locks::new(store).unwrap();
+        let locks = Locks::new(FakeBackend::over(&memory).client_clock(clock)).unwrap();
         for (index, (schedule, _)) in schedules.iter().enumerate() {
             let period = schedule.parse::<Period>().unwrap().in_time_zone(zone).unwrap();
             let ran = ran.clone();

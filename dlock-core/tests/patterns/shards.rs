@@ -1,6 +1,7 @@
 //! Replicas that share shards, on a manual clock.
 
-use crate::support::{Hooked, SECOND, Step, builder, client, expect_empty};
+use crate::support::fake_backend::{FakeBackend, Step};
+use crate::support::{SECOND, builder, client, expect_empty};
 use crate::{events, pass, with_time};
 use dlock_core::__private::{Fleets, ShardState};
 use dlock_core::backend::locked;
@@ -407,16 +408,15 @@ async fn wrong_count_name_or_setting_is_refused() {
 async fn only_a_replica_that_has_never_reached_its_store_gives_up() {
     static HAS_LOGIN: AtomicBool = AtomicBool::new(false);
     static HAS_ASKED_FOR_SHARD: AtomicBool = AtomicBool::new(false);
-    let locks = Locks::new(Hooked::new(|step, request| {
-        let is_for_shard = step == Step::Acquire && request.key().as_str() == "orders/dlock-shard-0";
-        let answer = if step == Step::Acquire && !HAS_LOGIN.load(Ordering::SeqCst) {
+    let locks = Locks::new(FakeBackend::new().check(&[Step::Acquire], |call| {
+        let is_for_shard = call.key == "orders/dlock-shard-0";
+        if !HAS_LOGIN.load(Ordering::SeqCst) {
             Err(Error::new(ErrorKind::Unauthorized, "refused"))
         } else if is_for_shard && !HAS_ASKED_FOR_SHARD.swap(true, Ordering::SeqCst) {
             Err(Error::new(ErrorKind::Corrupt, "refused"))
         } else {
             Ok(())
-        };
-        Box::pin(std::future::ready(answer))
+        }
     }));
     let shards = locks.unwrap().shards("orders", 1);
     assert_eq!(shards.spawn("a", |_, _| pending()).changed().await.unwrap_err().kind(), ErrorKind::Unauthorized);

@@ -1,6 +1,7 @@
 //! All calls of a shutdown together wait about one `op_timeout` for a store that is down (rule T9).
 
-use crate::support::{Hooked, SECOND, Step, builder, client};
+use crate::support::fake_backend::{FakeBackend, Step};
+use crate::support::{SECOND, builder, client};
 use crate::{pass, settle, with_time};
 use dlock_core::memory::Memory;
 use dlock_core::{Candidate, Clock, Effect, Error, ErrorKind, Locks, Result, SpawnedJob, blocking};
@@ -30,23 +31,11 @@ impl World {
 
     /// A client that needs `delay` to leave a queue, and never leaves those whose keys are `stuck`.
     fn distant_client(&self, stuck: impl Fn(&str) -> bool + Send + Sync + 'static, delay: Duration) -> Locks {
-        let clock = self.clock.clone();
-        let mut backend = Hooked::new(move |step, request| {
-            let clock = clock.clone();
-            let cancel = request.cancel().clone();
-            let is_stuck = stuck(request.key().as_str());
-            let failure = || Err(Error::new(ErrorKind::Unavailable, "the connection was lost"));
-            async move {
-                match step {
-                    Step::Wait => cancel.fired().map(|()| failure()).await,
-                    Step::Withdraw if is_stuck => failure(),
-                    Step::Withdraw => clock.sleep(delay).map(Ok).await,
-                    _ => Ok(()),
-                }
-            }
-            .boxed()
-        });
-        backend.memory = self.memory.another_client();
+        let failure = || Err(Error::new(ErrorKind::Unavailable, "the connection was lost"));
+        let backend = FakeBackend::over(&self.memory)
+            .on(&[Step::Wait], move |call| async move { call.request().cancel().fired().map(|()| failure()).await })
+            .check(&[Step::Withdraw], move |call| if stuck(&call.key) { failure() } else { Ok(()) })
+            .delay(&[Step::Withdraw], delay);
         Locks::new(backend).unwrap()
     }
 
@@ -202,13 +191,9 @@ async fn releases_beside_close_keeping_held_share_the_op_timeout() {
 #[tokio::test(start_paused = true)]
 async fn standbys_that_have_never_reached_the_store_share_one_op_timeout() {
     let world = World::new();
-    let clock = world.clock.clone();
-    let mut backend = Hooked::new(move |_, _| {
-        let clock = clock.clone();
-        let failure = Error::new(ErrorKind::Unavailable, "no connection").with_effect(Effect::NotApplied);
-        async move { clock.sleep(OP_TIMEOUT).map(|()| Err(failure)).await }.boxed()
-    });
-    backend.memory = world.memory.another_client();
+    let failure = |_| Err(Error::new(ErrorKind::Unavailable, "no connection").with_effect(Effect::NotApplied));
+    let backend =
+        FakeBackend::over(&world.memory).delay(Step::ACQUISITION, OP_TIMEOUT).check(Step::ACQUISITION, failure);
     let locks = Locks::builder(Arc::new(backend)).in_flight(KEYS).build().unwrap();
     let mut standbys = Vec::new();
     for key in keys().into_iter().take(16) {
@@ -279,21 +264,16 @@ async fn several_stuck_keys_in_a_row_leave_no_other_key_behind() {
 #[tokio::test(start_paused = true)]
 async fn earlier_outage_does_not_shorten_a_later_wait() {
     let world = World::new();
-    let clock = world.clock.clone();
-    let mut backend = Hooked::new(move |step, request| {
-        let (clock, cancel) = (clock.clone(), request.cancel().clone());
-        let is_down = request.key().as_str().starts_with("down/");
+    let backend = FakeBackend::over(&world.memory).on(Step::ACQUISITION, |call| async move {
+        let clock = &call.clock;
+        let is_down = call.key.starts_with("down/");
         let failure = Error::new(ErrorKind::Unavailable, "no connection");
-        async move {
-            match step {
-                _ if is_down => clock.sleep(OP_TIMEOUT).map(|()| Err(failure.with_effect(Effect::NotApplied))).await,
-                Step::Withdraw => clock.sleep(SECOND).map(Ok).await,
-                _ => cancel.fired().map(|()| Err(failure.with_effect(Effect::Unknown))).await,
-            }
+        match call.step {
+            _ if is_down => clock.sleep(OP_TIMEOUT).map(|()| Err(failure.with_effect(Effect::NotApplied))).await,
+            Step::Withdraw => clock.sleep(SECOND).map(Ok).await,
+            _ => call.request().cancel().fired().map(|()| Err(failure.with_effect(Effect::Unknown))).await,
         }
-        .boxed()
     });
-    backend.memory = world.memory.another_client();
     let locks = Locks::new(backend).unwrap();
     let resign_after = async |key, seconds| {
         let standby = locks.election(key).spawn("here", |_| pending());

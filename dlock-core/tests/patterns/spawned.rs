@@ -1,12 +1,12 @@
 //! Jobs that run themselves.
 
 use crate::jobs::states;
+use crate::support::fake_backend::{FakeBackend, Step};
 use crate::support::{SECOND, client, expect_empty};
-use crate::watched::Watched;
 use crate::{clock_start, events, pass, settle, with_time};
 use dlock_core::memory::Memory;
 use dlock_core::{Clock, ErrorKind, Held, Job, Locks, RunState, SpawnedJob, blocking};
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -72,14 +72,13 @@ impl Fleet {
 #[tokio::test(start_paused = true)]
 async fn each_period_runs_once_and_nothing_is_sent_in_between() {
     let fleet = Fleet::new();
-    let requests = [0, 1, 2].map(|replica| {
-        let store = Watched::new(&fleet.memory);
-        let requests = store.requests.clone();
+    let requests = Arc::new(AtomicUsize::new(0));
+    for replica in 0..3 {
+        let store = FakeBackend::over(&fleet.memory).count(Step::CALLS, &requests);
         // The job needs neither its handle nor its client.
         fleet.spawn(&Locks::new(store).unwrap().job("a").once_per(PERIOD), replica, 5, 0);
-        requests
-    });
-    let sent = || requests.iter().map(|count| count.load(Ordering::Relaxed)).sum::<usize>();
+    }
+    let sent = || requests.load(Ordering::Relaxed);
     for _ in 0..3 {
         pass(&fleet.clock, 10).await;
         let before = sent();

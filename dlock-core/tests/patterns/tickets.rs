@@ -1,6 +1,7 @@
 //! Renewals and adopters of a ticket beside its steps (rule P6).
 
-use crate::support::{Hooked, SECOND, Step, client, poll_once};
+use crate::support::fake_backend::{FakeBackend, Step};
+use crate::support::{SECOND, client, poll_once};
 use crate::with_time;
 use dlock_core::memory::Memory;
 use dlock_core::{Clock, ErrorKind, Locks, Ticket};
@@ -13,17 +14,7 @@ async fn ticket(locks: &Locks, seconds: u32) -> Ticket {
 #[tokio::test(start_paused = true)]
 async fn slow_renewal_does_not_shorten_the_ticket_of_a_step_that_begins_meanwhile() {
     let clock = Clock::manual();
-    let delays = clock.clone();
-    let mut slow = Hooked::new(move |step, _| {
-        let clock = delays.clone();
-        Box::pin(async move {
-            if step == Step::Prolong {
-                clock.sleep(SECOND).await;
-            }
-            Ok(())
-        })
-    });
-    slow.memory = Memory::with_clock(clock.clone());
+    let slow = FakeBackend::with_clock(&clock).delay(&[Step::Prolong], SECOND);
     let [worker, next] = [client(&slow.memory), client(&slow.memory)];
     let renewer = Locks::new(slow).unwrap();
     let ticket = ticket(&worker, 600).await;

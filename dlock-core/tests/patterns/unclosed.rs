@@ -1,7 +1,8 @@
 //! A client without a thread of its own warns once if its runtime ends before a release or a withdrawal.
 
 use crate::events;
-use crate::support::{Hooked, SECOND, expect_empty, poll_once, queued};
+use crate::support::fake_backend::{FakeBackend, Step};
+use crate::support::{SECOND, expect_empty, poll_once, queued};
 use dlock_core::memory::Memory;
 use dlock_core::{Error, LockBackend, Locks, blocking};
 use futures_util::FutureExt;
@@ -15,10 +16,8 @@ fn runtime() -> Runtime {
 }
 
 /// Unlike [`Memory`], this backend does not say that its locks end with the process.
-fn remote(memory: &Memory) -> Hooked {
-    let mut backend = Hooked::new(|_, _| tokio::task::yield_now().map(Ok).boxed());
-    backend.memory = memory.another_client();
-    backend
+fn remote(memory: &Memory) -> FakeBackend {
+    FakeBackend::over(memory).yield_at(Step::ACQUISITION)
 }
 
 /// What a program has begun when its `main` returns. Another process holds the lock `a`, and `b` and `c` are free.

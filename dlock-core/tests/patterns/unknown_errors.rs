@@ -1,20 +1,17 @@
 //! A gateway reports its own outage with an error that no backend knows.
 
-use crate::support::{Hooked, SECOND, Step};
+use crate::support::SECOND;
+use crate::support::fake_backend::{FakeBackend, Step};
 use crate::with_time;
-use dlock_core::memory::Memory;
 use dlock_core::{Clock, Error, ErrorKind, Locks};
 use std::time::Duration;
 
 /// A client whose requests for a lock fail with this kind of error for some time.
 fn refused_for(clock: &Clock, time: Duration, kind: ErrorKind) -> Locks {
-    let own = clock.clone();
     let end = clock.now() + time;
-    let mut backend = Hooked::new(move |step, _| {
-        let is_refused = own.now() < end && [Step::Try, Step::Acquire].contains(&step);
-        Box::pin(async move { if is_refused { Err(Error::new(kind, "the pool is full")) } else { Ok(()) } })
+    let backend = FakeBackend::with_clock(clock).check(&[Step::Try, Step::Acquire], move |call| {
+        if call.clock.now() < end { Err(Error::new(kind, "the pool is full")) } else { Ok(()) }
     });
-    backend.memory = Memory::with_clock(clock.clone());
     Locks::builder(std::sync::Arc::new(backend)).wait_through_outages(true).build().unwrap()
 }
 

@@ -1,243 +1,12 @@
 //! Tests the keep-alives and the clean-up on a manual clock.
 
-use crate::session::{EntryMetadata, Queue, QueueEntry, SessionBackend, SessionStore, TryEnqueue};
-use crate::{
-    Attempt, Capabilities, Clock, Effect, Error, ErrorKind, HolderId, InspectFields, Lease, Lifetime, LockBackend,
-    LockInfo, LockKey, LostCause, Request, Result, Standing, StoreUrl, TokenSurvives, Ttl, TtlRange, Wake,
-};
-use async_trait::async_trait;
-use futures_core::future::BoxFuture;
+use crate::session::SessionBackend;
+use crate::session::fake_store::{FakeStore, Op};
+use crate::{Attempt, Clock, Effect, Error, ErrorKind, Lease, LockBackend, LockKey, LostCause, Request, Ttl};
 use futures_util::FutureExt;
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
-
-/// An in-memory store. Each clone acts as another client of the same store.
-#[derive(Clone, Debug)]
-struct FakeStore(Arc<watch::Sender<State>>);
-
-#[derive(Debug, Default)]
-struct State {
-    revision: i64,
-    /// All entries, each with its session and its lock.
-    entries: Vec<(i64, LockKey, QueueEntry)>,
-    ended_sessions: HashSet<i64>,
-    /// Whether the store ignores keep-alives and requests to open a session.
-    is_silent: bool,
-    /// If it is set, keep-alives need a confirmation, and the client needs half of the TTL to change servers.
-    confirmation_delay: Option<Duration>,
-    /// Each one fails the keep-alives and confirmations in flight.
-    lost_connections: usize,
-    fails_to_end: bool,
-    /// Whether the store refuses keep-alives and requests to end a session.
-    refuses: bool,
-    panics_in_open: bool,
-    /// The entry whose deletion is still on its way to the store.
-    delays_delete_of: Option<HolderId>,
-    /// The requests to open, renew and end sessions.
-    requests: Vec<&'static str>,
-}
-
-impl State {
-    fn count(&self, request: &str) -> usize {
-        self.requests.iter().filter(|other| **other == request).count()
-    }
-
-    fn check_rights(&self) -> Result<()> {
-        if self.refuses { Err(Error::new(ErrorKind::Unauthorized, "the user lacks a right")) } else { Ok(()) }
-    }
-
-    fn has(&self, name: &str) -> bool {
-        self.entries.iter().any(|(_, _, entry)| entry.name == name)
-    }
-
-    fn end_session(&mut self, ended: i64) {
-        self.ended_sessions.insert(ended);
-        self.entries.retain(|(session, _, _)| *session != ended);
-    }
-
-    fn add(&mut self, session: i64, request: &Request) -> QueueEntry {
-        let entry = QueueEntry {
-            name: format!("{}/{}", request.key(), request.holder()),
-            id: request.holder(),
-            mode: request.mode(),
-            revision: Some(self.revision),
-            metadata: EntryMetadata::read(&EntryMetadata::write(request)),
-        };
-        self.entries.push((session, request.key().clone(), entry.clone()));
-        entry
-    }
-
-    fn queue(&self, key: &LockKey) -> Queue {
-        let entries = self.entries.iter().filter(|(_, lock, _)| lock == key).map(|(_, _, entry)| entry.clone());
-        Queue { revision: self.revision, entries: entries.collect() }
-    }
-}
-
-impl FakeStore {
-    fn new() -> Self {
-        Self(Arc::new(watch::Sender::new(State::default())))
-    }
-
-    fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        let mut output = None;
-        self.0.send_modify(|state| {
-            state.revision += 1;
-            output = Some(change(state));
-        });
-        output.unwrap()
-    }
-
-    async fn wait_until(&self, done: impl FnMut(&State) -> bool) {
-        let mut states = self.0.subscribe();
-        let waited = tokio::time::timeout(Duration::from_secs(10), states.wait_for(done)).await;
-        waited.expect("the store changes within ten seconds").unwrap();
-    }
-}
-
-#[async_trait]
-impl SessionStore for FakeStore {
-    type Session = i64;
-
-    const NAME: &'static str = "fake";
-
-    const CAPABILITIES: Capabilities = Capabilities {
-        shared: true,
-        permits: true,
-        fifo: true,
-        wake: Wake::Event,
-        ttl: TtlRange { min: Duration::from_secs(1), step: Duration::from_secs(1), max: Ttl::MAX_DURATION },
-        lifetime: Lifetime::Session,
-        expires_after_ttls: 1,
-        lateness: Duration::ZERO,
-        death_seen_within: None,
-        token_survives: TokenSurvives { restart: false, data_loss: false },
-        leases_survive_restart: false,
-        fence_floor: true,
-        shows: InspectFields { label: true, remaining: false, since: true, waiters: true },
-    };
-
-    async fn connect(_: &StoreUrl) -> Result<Self> {
-        Ok(Self::new())
-    }
-
-    async fn open(&self, ttl: Duration) -> Result<(i64, Duration)> {
-        self.change(|state| state.requests.push("open"));
-        assert!(!self.0.borrow().panics_in_open, "on purpose");
-        self.wait_until(|state| !state.is_silent).await;
-        Ok((self.change(|state| state.revision), ttl))
-    }
-
-    fn entries_per_session(&self, key: &LockKey) -> usize {
-        if key.as_str().starts_with("long") { 2 } else { usize::MAX }
-    }
-
-    async fn keep_alive(&self, session: &i64) -> Result<()> {
-        self.change(|state| state.requests.push("keep_alive"));
-        self.0.borrow().check_rights()?;
-        self.confirm(session).await
-    }
-
-    fn confirmation_delay(&self, _: &i64) -> Option<Duration> {
-        self.0.borrow().confirmation_delay
-    }
-
-    async fn confirm(&self, session: &i64) -> Result<()> {
-        let mut states = self.0.subscribe();
-        let lost = states.borrow().lost_connections;
-        let state = states.wait_for(|state| !state.is_silent || state.lost_connections > lost).await.unwrap();
-        match state.lost_connections > lost || state.ended_sessions.contains(session) {
-            true => Err(Error::new(ErrorKind::Unavailable, "the connection or the session has ended")),
-            false => Ok(()),
-        }
-    }
-
-    fn time_to_change_servers(&self, ttl: Duration) -> Duration {
-        if self.0.borrow().confirmation_delay.is_some() { ttl / 2 } else { Duration::ZERO }
-    }
-
-    async fn ended(&self, session: &i64) {
-        let mut states = self.0.subscribe();
-        states.wait_for(|state| state.ended_sessions.contains(session)).await.unwrap();
-    }
-
-    async fn end(&self, session: &i64) -> Result<()> {
-        self.change(|state| {
-            state.requests.push("end");
-            state.check_rights()?;
-            if state.fails_to_end {
-                return Err(Error::new(ErrorKind::Unavailable, "the store is down"));
-            }
-            state.end_session(*session);
-            Ok(())
-        })
-    }
-
-    async fn entries(&self, session: &i64) -> Result<Vec<QueueEntry>> {
-        let state = self.0.borrow();
-        Ok(state.entries.iter().filter(|(owner, _, _)| owner == session).map(|(_, _, entry)| entry.clone()).collect())
-    }
-
-    async fn enqueue(&self, session: &i64, request: &Request, _: bool) -> Result<(QueueEntry, Queue)> {
-        Ok(self.change(|state| (state.add(*session, request), state.queue(request.key()))))
-    }
-
-    async fn try_enqueue(&self, session: &i64, request: &Request, _: bool) -> Result<TryEnqueue> {
-        Ok(self.change(|state| match state.queue(request.key()).standing_of_next(request.mode()) {
-            Standing::Holds => TryEnqueue::Holds(state.add(*session, request)),
-            Standing::Waits { .. } => TryEnqueue::Held(state.queue(request.key()).info(request.key())),
-            Standing::Disagrees(other) => TryEnqueue::Disagrees(other),
-        }))
-    }
-
-    async fn queue(&self, _: &i64, key: &LockKey) -> Result<Queue> {
-        Ok(self.0.borrow().queue(key))
-    }
-
-    async fn watch(
-        &self,
-        _: &i64,
-        _: &LockKey,
-        _: &Queue,
-        entries: &[QueueEntry],
-    ) -> Result<(BoxFuture<'static, ()>, Option<Queue>)> {
-        let mut states = self.0.subscribe();
-        let entries = entries.to_vec();
-        let changed = async move {
-            states.wait_for(|state| !entries.iter().all(|entry| state.has(&entry.name))).await.unwrap();
-        };
-        Ok((changed.boxed(), None))
-    }
-
-    async fn delete(&self, _: &i64, entry: &QueueEntry) -> Result<bool> {
-        if self.change(|state| state.delays_delete_of.take_if(|id| *id == entry.id)).is_some() {
-            self.wait_until(|state| state.entries.iter().all(|(_, _, other)| other.id == entry.id)).await;
-        }
-        Ok(self.change(|state| {
-            let existed = state.has(&entry.name);
-            state.entries.retain(|(_, _, other)| other.name != entry.name);
-            existed
-        }))
-    }
-
-    async fn withdraw(&self, session: &i64, request: &Request) -> Result<()> {
-        self.change(|state| state.entries.retain(|(of, _, entry)| of != session || entry.id != request.holder()));
-        Ok(())
-    }
-
-    async fn inspect(&self, _: Option<&i64>, key: &LockKey) -> Result<LockInfo> {
-        Ok(self.0.borrow().queue(key).info(key))
-    }
-
-    async fn keys(&self, _: Option<&i64>, _: &str) -> Result<Vec<LockKey>> {
-        Ok(Vec::new())
-    }
-
-    async fn break_lock(&self, _: Option<&i64>, _: &LockKey, _: &HolderId) -> Result<bool> {
-        Ok(false)
-    }
-}
 
 const TTL: Duration = Duration::from_secs(30);
 
@@ -305,9 +74,9 @@ async fn full_session_is_followed_by_another_that_ends_when_it_is_empty() {
     let kept = try_acquire(&backend, &request("long 2")).await;
     let third = request("long 3");
     let _third = try_acquire(&backend, &third).await;
-    let last_session = || store.0.borrow().entries.last().unwrap().0;
+    let last_session = || store.state().entries.last().unwrap().0;
     let second_session = last_session();
-    assert_eq!(store.0.borrow().count("open"), 2);
+    assert_eq!(store.state().count(Op::Open), 2);
 
     // The first session has room again, but only for new requests.
     first.release(clock.now() + TTL).await.unwrap();
@@ -318,10 +87,10 @@ async fn full_session_is_followed_by_another_that_ends_when_it_is_empty() {
     let _fourth = try_acquire(&backend, &request("long 4")).await;
     assert_ne!(last_session(), second_session);
     backend.withdraw(&third).await.unwrap();
-    assert_eq!(store.0.borrow().entries.len(), 2);
+    assert_eq!(store.state().entries.len(), 2);
 
     let second = backend.0.all().pop().unwrap();
-    while store.0.borrow().ended_sessions.is_empty() {
+    while store.state().ended_sessions.is_empty() {
         let before = [kept.deadline().at(), second.deadline.at()];
         clock.advance(TTL / 3);
         kept.deadline().moved(before[0]).await;
@@ -329,7 +98,7 @@ async fn full_session_is_followed_by_another_that_ends_when_it_is_empty() {
             second.deadline.moved(before[1]).await;
         }
     }
-    assert_eq!(store.0.borrow().ended_sessions, HashSet::from([second_session]));
+    assert_eq!(store.state().ended_sessions, HashSet::from([second_session]));
     assert_eq!(kept.deadline().cause(), None);
 }
 
@@ -340,19 +109,19 @@ async fn refusals_end_neither_the_keep_alives_nor_the_attempts_to_end_a_session(
     let backend = SessionBackend::new(store.clone(), clock.clone(), TTL);
     let lease = try_acquire(&backend, &request("a")).await;
     let refuse_thrice = async |request, first_after| {
-        store.change(|state| state.refuses = true);
+        store.fail(&[Op::KeepAlive, Op::End], ErrorKind::Unauthorized);
         for (pause, count) in [(first_after, 1), (Duration::from_secs(1), 2), (Duration::from_secs(1), 3)] {
             clock.advance(pause);
             store.wait_until(|state| state.count(request) == count).await;
         }
-        store.change(|state| state.refuses = false);
+        store.recover();
         clock.advance(Duration::from_secs(1));
     };
     let before = lease.deadline().at();
-    refuse_thrice("keep_alive", TTL / 3).await;
+    refuse_thrice(Op::KeepAlive, TTL / 3).await;
     lease.deadline().moved(before).await;
     assert!(lease.deadline().at() > before);
-    refuse_thrice("end", TTL).await;
+    refuse_thrice(Op::End, TTL).await;
     store.wait_until(|state| state.entries.is_empty()).await;
 }
 
@@ -366,13 +135,13 @@ async fn outage_is_one_warning_and_none_for_a_session_without_locks() {
         if !is_held {
             lease.release(clock.now() + TTL).await.unwrap();
         }
-        store.change(|state| state.refuses = true);
+        store.fail(&[Op::KeepAlive, Op::End], ErrorKind::Unauthorized);
         crate::simulation::events::warnings();
         for _ in 0..60 {
             clock.advance(TTL / 30);
             tokio::time::sleep(TTL).await;
         }
-        assert!(store.0.borrow().count("keep_alive") > 10);
+        assert!(store.state().count(Op::KeepAlive) > 10);
         assert_eq!(crate::simulation::events::warnings().len(), usize::from(is_held));
     }
 }
@@ -422,7 +191,7 @@ async fn session_without_locks_does_not_prepare_for_a_change_of_servers() {
     let (store, clock, _backend, lease) = hold_with_confirmations(ttl).await;
     lease.release(clock.now() + ttl).await.unwrap();
     pass(&clock, 2 * ttl, &*lease).await;
-    let count = store.0.borrow().count("keep_alive");
+    let count = store.state().count(Op::KeepAlive);
     assert!((6..=10).contains(&count), "{count} keep-alives");
 }
 
@@ -474,13 +243,13 @@ async fn caller_waits_for_the_keep_alive_task_and_sends_no_keep_alive() {
     let _held = try_acquire(&backend, &request("a")).await;
     store.change(|state| state.is_silent = true);
     clock.advance(TTL * 3 / 4);
-    store.wait_until(|state| state.count("keep_alive") == 1).await;
+    store.wait_until(|state| state.count(Op::KeepAlive) == 1).await;
     let next = request("b");
     let mut acquiring = backend.try_acquire(&next);
     assert!((&mut acquiring).now_or_never().is_none(), "granted with too little time left");
     store.change(|state| state.is_silent = false);
     assert!(matches!(acquiring.await.unwrap(), Attempt::Acquired(_)));
-    assert_eq!(store.0.borrow().count("keep_alive"), 1);
+    assert_eq!(store.state().count(Op::KeepAlive), 1);
 }
 
 #[tokio::test]
@@ -489,12 +258,13 @@ async fn session_is_ended_in_the_store_after_an_outage_of_many_ttls() {
     let clock = Clock::manual();
     let backend = SessionBackend::new(store.clone(), clock.clone(), Duration::from_secs(5));
     let _lost = try_acquire(&backend, &request("a")).await;
-    store.change(|state| (state.is_silent, state.fails_to_end) = (true, true));
+    store.change(|state| state.is_silent = true);
+    store.fail(&[Op::End], ErrorKind::Unavailable);
     for tries in 0..5 {
-        store.wait_until(|state| state.count("end") == tries).await;
+        store.wait_until(|state| state.count(Op::End) == tries).await;
         clock.advance(TTL);
     }
-    store.change(|state| state.fails_to_end = false);
+    store.recover();
     store.wait_until(|state| state.entries.is_empty()).await;
 }
 
@@ -505,10 +275,10 @@ async fn session_that_opens_after_its_caller_has_left_serves_the_next_caller() {
     let backend = SessionBackend::new(store.clone(), clock, Duration::from_secs(5));
     store.change(|state| state.is_silent = true);
     assert!(backend.try_acquire(&request("a")).now_or_never().is_none());
-    store.wait_until(|state| state.count("open") == 1).await;
+    store.wait_until(|state| state.count(Op::Open) == 1).await;
     store.change(|state| state.is_silent = false);
     try_acquire(&backend, &request("a")).await;
-    assert_eq!(store.0.borrow().count("open"), 1);
+    assert_eq!(store.state().count(Op::Open), 1);
 }
 
 #[tokio::test]
@@ -543,7 +313,7 @@ async fn silence_while_a_session_opens_is_an_unanswered_request() {
     let backend = SessionBackend::new(store.clone(), clock.clone(), 2 * limit);
     store.change(|state| state.is_silent = true);
     let (acquired, ()) = tokio::join!(backend.acquire(&request), async {
-        store.wait_until(|state| state.count("open") == 1).await;
+        store.wait_until(|state| state.count(Op::Open) == 1).await;
         clock.advance(limit);
     });
     let error = acquired.unwrap_err();

@@ -1,19 +1,12 @@
 //! Tests that a client's bursts leave room for its renewals, and delay no report of an outage (rule K5).
 
-mod listings;
 mod overload;
 
-use async_trait::async_trait;
-use dlock_core::backend::{
-    Attempt, Capabilities, Deadline, Lease, LockBackend, Note, NoteStore, Parked, Release, Request,
-};
-use dlock_core::memory::Memory;
+use crate::support::fake_backend::{Call, FakeBackend, Step};
 use dlock_core::{
-    Clock, Effect, Error, ErrorKind, FencingToken, HolderId, Job, JobOutcome, LockGuard, LockInfo, LockKey, Locks,
-    LocksBuilder, Moment, Result, Ticket,
+    Clock, Effect, Error, ErrorKind, Job, JobOutcome, LockGuard, Locks, LocksBuilder, Moment, Result, RunState, Ticket,
 };
-use futures_core::stream::BoxStream;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{FutureExt, StreamExt, TryStreamExt};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
@@ -62,164 +55,19 @@ impl Server {
         self.clock.sleep(EACH * 60).await;
     }
 
-    async fn serve_request(&self, request: &Request) -> Result<()> {
-        self.serve(self.clock.now() + request.op_timeout()).await
-    }
-}
-
-/// A backend or a lease whose requests go through the server.
-#[derive(Debug)]
-struct Served<T> {
-    server: Arc<Server>,
-    inner: T,
-}
-
-impl Served<Memory> {
-    fn lease(&self, inner: Arc<dyn Lease>) -> Arc<dyn Lease> {
-        Arc::new(Served { server: self.server.clone(), inner })
-    }
-
-    fn attempt(&self, attempt: Attempt) -> Attempt {
-        match attempt {
-            Attempt::Acquired(lease) => Attempt::Acquired(self.lease(lease)),
-            held @ Attempt::Held(_) => held,
+    async fn answer(self: Arc<Self>, call: Call) -> Result<()> {
+        match call.step {
+            // A listing pays for its pages.
+            Step::Withdraw | Step::List => Ok(()),
+            // A client checks for a move once. That read would blur the times and counts of its first lock.
+            Step::ReadNote if call.key.starts_with("dlock-move/") => Ok(()),
+            Step::ReadNote | Step::SwapNote => self.serve_note().map(Ok).await,
+            Step::Renew => {
+                let late = || Err(Error::new(ErrorKind::Unavailable, "the renewal has waited too long"));
+                self.clock.timeout_at(call.answer_by, self.serve(call.answer_by)).await.unwrap_or_else(late)
+            }
+            _ => self.serve(call.answer_by).await,
         }
-    }
-}
-
-#[async_trait]
-impl LockBackend for Served<Memory> {
-    fn name(&self) -> &'static str {
-        "served"
-    }
-
-    fn capabilities(&self) -> Capabilities {
-        self.inner.capabilities()
-    }
-
-    fn clock(&self) -> Clock {
-        self.inner.clock()
-    }
-
-    async fn try_acquire(&self, request: &Request) -> Result<Attempt> {
-        self.server.serve_request(request).await?;
-        Ok(self.attempt(self.inner.try_acquire(request).await?))
-    }
-
-    async fn acquire(&self, request: &Request) -> Result<Attempt> {
-        self.server.serve_request(request).await?;
-        Ok(self.attempt(self.inner.acquire(request).await?))
-    }
-
-    async fn withdraw(&self, request: &Request) -> Result<()> {
-        self.inner.withdraw(request).await
-    }
-
-    async fn inspect(&self, key: &LockKey) -> Result<LockInfo> {
-        self.server.serve(Moment::MAX).await?;
-        self.inner.inspect(key).await
-    }
-
-    /// Each page has 50 locks.
-    fn list(&self, prefix: &str) -> BoxStream<'static, Result<LockInfo>> {
-        let server = self.server.clone();
-        let fetch = move |page| {
-            let server = server.clone();
-            async move { server.serve(Moment::MAX).await.map(|()| stream::iter(page)) }
-        };
-        self.inner.list(prefix).chunks(50).then(fetch).try_flatten().boxed()
-    }
-
-    async fn break_lock(&self, key: &LockKey, holder: &HolderId) -> Result<bool> {
-        self.server.serve(Moment::MAX).await?;
-        self.inner.break_lock(key, holder).await
-    }
-
-    fn can_park(&self) -> bool {
-        true
-    }
-
-    async fn adopt(&self, request: &Request, parked: &Parked) -> Result<Option<Arc<dyn Lease>>> {
-        self.server.serve_request(request).await?;
-        Ok(self.inner.adopt(request, parked).await?.map(|lease| self.lease(lease)))
-    }
-
-    async fn prolong(&self, request: &Request, parked: &Parked) -> Result<bool> {
-        self.server.serve_request(request).await?;
-        self.inner.prolong(request, parked).await
-    }
-
-    async fn prolong_at_least(&self, request: &Request, parked: &Parked) -> Result<bool> {
-        self.server.serve_request(request).await?;
-        self.inner.prolong_at_least(request, parked).await
-    }
-
-    fn notes(&self) -> Option<&dyn NoteStore> {
-        Some(self)
-    }
-
-    async fn close(&self) -> Result<()> {
-        self.inner.close().await
-    }
-}
-
-#[async_trait]
-impl NoteStore for Served<Memory> {
-    async fn read_note(&self, name: &LockKey) -> Result<Option<Note>> {
-        // A client checks for a move once. That read would blur the times and counts of its first lock.
-        if name.as_str().starts_with("dlock-move/") {
-            return Ok(None);
-        }
-        self.server.serve_note().await;
-        self.inner.notes().unwrap().read_note(name).await
-    }
-
-    async fn swap_note(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<bool> {
-        self.server.serve_note().await;
-        self.inner.notes().unwrap().swap_note(name, expected, text).await
-    }
-
-    fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {
-        self.inner.notes().unwrap().list_notes(prefix)
-    }
-}
-
-#[async_trait]
-impl Lease for Served<Arc<dyn Lease>> {
-    fn holder(&self) -> HolderId {
-        self.inner.holder()
-    }
-
-    fn token(&self) -> FencingToken {
-        self.inner.token()
-    }
-
-    fn fence_floor(&self) -> Option<FencingToken> {
-        self.inner.fence_floor()
-    }
-
-    fn ttl(&self) -> Duration {
-        self.inner.ttl()
-    }
-
-    fn deadline(&self) -> &Deadline {
-        self.inner.deadline()
-    }
-
-    async fn renew(&self, answer_by: Moment) -> Result<()> {
-        let late = || Err(Error::new(ErrorKind::Unavailable, "the renewal has waited too long"));
-        self.server.clock.timeout_at(answer_by, self.server.serve(answer_by)).await.unwrap_or_else(late)?;
-        self.inner.renew(answer_by).await
-    }
-
-    async fn release(&self, answer_by: Moment) -> Result<Release> {
-        self.server.serve(answer_by).await?;
-        self.inner.release(answer_by).await
-    }
-
-    async fn park(&self, request: &Request) -> Result<Option<Parked>> {
-        self.server.serve_request(request).await?;
-        self.inner.park(request).await
     }
 }
 
@@ -229,7 +77,9 @@ async fn run<F: Future<Output = ()> + Send + 'static>(test: impl FnOnce(Locks, A
     let (order, longest_wait, is_silent, distance) = Default::default();
     let notes_at_once = Semaphore::new(16);
     let server = Arc::new(Server { clock: clock.clone(), order, notes_at_once, longest_wait, is_silent, distance });
-    let backend = Served { server: server.clone(), inner: Memory::with_clock(clock.clone()) };
+    let serving = server.clone();
+    let answer = move |call| serving.clone().answer(call);
+    let backend = FakeBackend::with_clock(&clock).on(Step::CALLS, answer.clone()).on(&[Step::Page], answer);
     let locks = Locks::builder(Arc::new(backend)).ttl(HOUR).build().unwrap();
     let test = tokio::spawn(test(locks, server));
     while !test.is_finished() {
@@ -318,6 +168,17 @@ async fn burst_of_listings_leaves_a_renewal_enough_time() {
     leaves_a_renewal_enough_time(|locks| async move {
         let _guards = acquire_many(&locks, 160).await;
         burst((0..100).map(|_| locks.list("k").try_collect::<Vec<_>>())).await;
+    })
+    .await;
+}
+
+/// The server needs 2 s for these checks, which is twice the time that a request may wait.
+#[tokio::test(start_paused = true)]
+async fn listing_of_running_jobs_leaves_a_renewal_enough_time() {
+    leaves_a_renewal_enough_time(|locks| async move {
+        let _runs = burst((0..100).map(|key| locks.job(format!("k{key}")).begin())).await;
+        let jobs: Vec<_> = locks.jobs("").try_collect().await.unwrap();
+        assert_eq!(jobs.iter().filter(|job| job.runs[0].state == RunState::Running).count(), 100);
     })
     .await;
 }

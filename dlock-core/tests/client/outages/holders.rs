@@ -2,8 +2,8 @@
 
 use super::{FOR_EVER, REFUSALS, assert_seconds};
 use crate::events;
-use crate::fake_store::FakeStore;
 use crate::support::SECOND;
+use crate::support::fake_store::FakeStore;
 use dlock_core::ErrorKind::{Unauthorized, Unavailable};
 use dlock_core::{Error, JobOutcome, LockGuard};
 use std::time::Duration;

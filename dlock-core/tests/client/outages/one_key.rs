@@ -1,7 +1,7 @@
 //! Many tasks of a client change one record of a remote store (rule E14).
 
 use super::assert_seconds;
-use crate::fake_store::FakeStore;
+use crate::support::fake_store::FakeStore;
 use crate::support::{SECOND, poll_once};
 use dlock_core::{ErrorKind, Lock, LockGuard, Locks, Result};
 use std::time::Duration;

@@ -2,8 +2,8 @@
 //! E12).
 
 use super::assert_seconds;
-use crate::fake_store::FakeStore;
 use crate::support::SECOND;
+use crate::support::fake_store::FakeStore;
 use dlock_core::{ErrorKind, Locks};
 use std::time::Duration;
 

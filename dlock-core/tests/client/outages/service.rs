@@ -1,8 +1,8 @@
 //! A service that runs through an outage.
 
 use crate::events;
-use crate::fake_store::FakeStore;
 use crate::support::SECOND;
+use crate::support::fake_store::FakeStore;
 use dlock_core::ErrorKind::Unavailable;
 use dlock_core::{Error, ErrorKind, Locks, LostCause, Result, StoreUrl};
 use std::future::pending;

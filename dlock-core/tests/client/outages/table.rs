@@ -1,8 +1,8 @@
 //! What each kind of call does in an outage, with the default settings.
 
 use super::{FOR_EVER, assert_seconds};
-use crate::fake_store::FakeStore;
 use crate::support::SECOND;
+use crate::support::fake_store::FakeStore;
 use dlock_core::ErrorKind::Unavailable;
 use dlock_core::{Error, Job, JobOutcome, LostCause, Result};
 use std::fmt::Debug;

@@ -1,11 +1,11 @@
 //! Calls that wait for a lock while the store refuses.
 
 use super::{FOR_EVER, REFUSALS, assert_seconds};
-use crate::fake_store::FakeStore;
-use crate::support::{Hooked, SECOND, Step};
+use crate::support::SECOND;
+use crate::support::fake_backend::{FakeBackend, Step};
+use crate::support::fake_store::FakeStore;
 use dlock_core::ErrorKind::{InvalidConfig, Unauthorized, Unavailable};
 use dlock_core::backend::record::RecordStore;
-use dlock_core::memory::Memory;
 use dlock_core::{Error, Locks};
 use std::time::Duration;
 
@@ -86,13 +86,9 @@ async fn wrong_password_missing_table_and_single_attempts_fail_at_once() {
 #[tokio::test(start_paused = true)]
 async fn waiter_that_may_join_the_queue_but_not_watch_it_gives_up() {
     let store = FakeStore::new();
-    let mut backend = Hooked::new(|step, _| {
-        Box::pin(async move {
-            tokio::task::yield_now().await;
-            if step == Step::Wait { Err(Error::new(Unauthorized, "no right to watch")) } else { Ok(()) }
-        })
-    });
-    backend.memory = Memory::with_clock(store.clock());
+    let backend = FakeBackend::with_clock(&store.clock())
+        .yield_at(Step::ACQUISITION)
+        .check(&[Step::Wait], |_| Err(Error::new(Unauthorized, "no right to watch")));
     let _holder = crate::support::client(&backend.memory).lock("a").acquire().await.unwrap();
     let (refused, time) = store.timed(Locks::new(backend).unwrap().lock("a").acquire()).await;
     assert_eq!(refused.unwrap_err().kind(), Unauthorized);
@@ -113,11 +109,10 @@ async fn adopter_without_the_right_to_the_steps_is_not_delayed() {
 async fn one_refusal_does_not_let_an_adopter_skip_the_steps() {
     let store = FakeStore::new();
     let refusals = std::sync::atomic::AtomicUsize::new(0);
-    let mut backend = Hooked::new(move |step, _| {
-        let is_refused = step == Step::Acquire && refusals.fetch_add(1, std::sync::atomic::Ordering::SeqCst) == 0;
-        Box::pin(async move { if is_refused { Err(Error::new(Unauthorized, "by mistake")) } else { Ok(()) } })
+    let backend = FakeBackend::with_clock(&store.clock()).check(&[Step::Acquire], move |_| {
+        let is_refused = refusals.fetch_add(1, std::sync::atomic::Ordering::SeqCst) == 0;
+        if is_refused { Err(Error::new(Unauthorized, "by mistake")) } else { Ok(()) }
     });
-    backend.memory = Memory::with_clock(store.clock());
     let owner = crate::support::client(&backend.memory);
     let ticket = owner.lock("a").acquire().await.unwrap().into_ticket(600 * SECOND).await.unwrap();
     let _step = owner.borrow_ticket(&ticket, None).await.unwrap();

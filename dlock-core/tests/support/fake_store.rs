@@ -1,6 +1,7 @@
 //! [`FakeStore`]: a memory store behind a simulated network. It counts requests, delays them, and lets them fail.
 
-use crate::seeds::random_below;
+use super::fake_gate::FakeGate;
+use super::{NAME, SECRET};
 use async_trait::async_trait;
 use dlock_core::__private::draw_pauses_from;
 use dlock_core::__private::gate::Gates;
@@ -10,13 +11,15 @@ use dlock_core::backend::record::{
 use dlock_core::backend::{Capabilities, Note, NoteStore, WaiterNotifier, Wake};
 use dlock_core::memory::{Memory, MemoryStore};
 use dlock_core::{Clock, Effect, Error, ErrorKind, HolderId, LockKey, Locks, LocksBuilder, Moment, Result};
+use dlock_test_kit::seeds::random_below;
 use futures_core::stream::BoxStream;
+use std::fmt;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// Clones share their counters and faults.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct FakeStore {
     memory: Memory,
     profile: Profile,
@@ -39,10 +42,10 @@ pub(crate) struct Profile {
     pub(crate) rival: Rival,
     pub(crate) max_queue: Option<usize>,
     pub(crate) charges_by_size: bool,
-    pub(crate) gates: Option<Arc<dyn FakeGates>>,
+    /// If this is set, one request reads or writes that many records, as in an SQL database.
+    pub(crate) max_bulk_size: Option<usize>,
+    pub(crate) gate: Option<FakeGate>,
 }
-
-pub(crate) trait FakeGates: Gates<u64> + std::fmt::Debug {}
 
 /// How a client learns the store's time.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -118,7 +121,7 @@ impl FakeStore {
 
     /// A client whose requests never fail, and are not counted.
     pub(crate) fn healthy_client(&self) -> Locks {
-        crate::support::client(&self.memory)
+        super::client(&self.memory)
     }
 
     pub(crate) fn fail(&self, kind: ErrorKind, time: Duration) {
@@ -257,12 +260,18 @@ impl FakeStore {
     }
 }
 
+impl fmt::Debug for FakeStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(SECRET)
+    }
+}
+
 #[async_trait]
 impl RecordStore for FakeStore {
     type Version = u64;
 
     fn name(&self) -> &'static str {
-        "faulty"
+        NAME
     }
 
     fn capabilities(&self) -> Capabilities {
@@ -299,7 +308,7 @@ impl RecordStore for FakeStore {
     }
 
     fn gates(&self) -> Option<&dyn Gates<u64>> {
-        Some(self.profile.gates.as_deref()?)
+        Some(self.profile.gate.as_ref()?)
     }
 
     fn notes(&self) -> Option<&dyn NoteStore> {
@@ -347,6 +356,20 @@ impl RecordStore for FakeStore {
             }
         }
         self.reply(Ok(outcome), change.answer_by).await
+    }
+
+    fn max_bulk_size(&self) -> usize {
+        self.profile.max_bulk_size.unwrap_or(1)
+    }
+
+    async fn read_many(&self, keys: &[LockKey], answer_by: Moment) -> Result<Vec<Result<Snapshot<u64>>>> {
+        self.travel(self.profile.request_time).await;
+        self.reply(self.reach_lock(&keys[0])?.read_many(keys, answer_by).await, answer_by).await
+    }
+
+    async fn swap_many(&self, changes: &[Change<u64>]) -> Result<Vec<SwapOutcome<u64>>> {
+        self.travel(self.profile.request_time + self.profile.write_time).await;
+        self.reply(self.reach_lock(&changes[0].key)?.swap_many(changes).await, changes[0].answer_by).await
     }
 
     async fn wait_for_change(&self, _: &LockKey, _: &HolderId, _: Option<&u64>, at_most: Duration) -> Result<()> {
