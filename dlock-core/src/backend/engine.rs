@@ -13,6 +13,7 @@ pub enum Engine {
 }
 
 thread_local! {
+    /// A field of `Capabilities` would break each author who lists all its fields.
     static ANSWERED: Cell<Option<Engine>> = const { Cell::new(None) };
 }
 

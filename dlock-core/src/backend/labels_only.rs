@@ -1,6 +1,8 @@
 //! Tells a store that the caller of `inspect` needs only the holders' ids and labels.
 
 tokio::task_local! {
+    /// `inspect` takes only a key. A wrapper would not forward a second method, so etcd would send one more request per
+    /// holder behind it.
     static LABELS_ONLY: ();
 }
 

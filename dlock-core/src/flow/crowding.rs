@@ -13,7 +13,9 @@ use std::time::Duration;
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
 
 thread_local! {
-    /// A user's wrapper may stand between the client and the record's writer, but the same thread polls both.
+    /// A renewal, a release and a break have no `Request` that could carry this value, and a call that is dropped at
+    /// its time limit returns no error. A user's wrapper may stand between the client and the record's writer, but the
+    /// same thread polls both.
     static REPORTED: Cell<Option<Moment>> = const { Cell::new(None) };
 }
 

@@ -1,6 +1,7 @@
 //! Tells a store which of its calls serve a renewal, so that it can let them go first (rule K5).
 
 tokio::task_local! {
+    /// `RecordStore::read` has no argument that could carry this value, and a wrapper would not forward a new method.
     static IS_URGENT: bool;
 }
 

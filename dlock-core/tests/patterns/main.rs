@@ -38,6 +38,7 @@ mod tickets;
 mod twice;
 mod unclosed;
 mod unknown_errors;
+mod wrappers;
 #[cfg(feature = "calendar")]
 mod zones;
 
