@@ -294,8 +294,8 @@ impl Error {
         self
     }
 
-    /// See [`with_pause_until`](Self::with_pause_until).
-    pub(crate) fn pause_end(&self) -> Option<Moment> {
+    /// The end of the pause, if the backend has reported one with [`with_pause_until`](Self::with_pause_until).
+    pub fn pause_end(&self) -> Option<Moment> {
         self.0.pause_end
     }
 
