@@ -197,6 +197,10 @@ impl RecordStore for MemoryStore {
         Some(ClockReading::of_this_machine(&self.clock))
     }
 
+    fn may_pause_grants(&self) -> bool {
+        false
+    }
+
     fn notifier(&self) -> WaiterNotifier {
         self.notifier.clone()
     }

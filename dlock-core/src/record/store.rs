@@ -103,15 +103,18 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
     async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<Self::Version>>;
 
     /// Whether [`grant_pause`](Self::grant_pause) may return a pause now. dlock asks before and after each grant, so
-    /// answer without a request.
+    /// answer without a request. `false` only saves that call.
     fn may_pause_grants(&self) -> bool {
-        false
+        true
     }
 
     // Rule E16.
     /// Returns a pause if the store may have lost a lease with this TTL that is still valid, as after a failover. Until
     /// its end, waiters wait, and tries, adoptions and waits that run out of time fail with `Unavailable`. Renewals,
     /// releases and reads go on.
+    ///
+    /// Every client must pause, also one that was connected before. So look for another server on each new connection.
+    /// A wrapper of a store must forward this method.
     ///
     /// # Errors
     /// Fails if the store does not answer by `answer_by`.
