@@ -29,7 +29,7 @@ pub struct Capabilities {
     pub death_seen_within: Option<Duration>,
     /// Whether a key's fencing tokens keep increasing after a restart or data loss.
     pub token_survives: TokenSurvives,
-    /// Whether leases survive a restart of the server.
+    /// Whether leases survive a restart of the server. `false` promises nothing.
     pub leases_survive_restart: bool,
     /// Whether shared leases and permits have a [fence floor](crate::Lease::fence_floor).
     pub fence_floor: bool,

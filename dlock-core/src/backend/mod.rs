@@ -72,7 +72,7 @@ use std::time::Duration;
 ///
 /// Put `#[async_trait]`, from the crate `async-trait`, on your implementations of this trait and of [`Lease`].
 ///
-/// The conformance suite tests the methods of this trait, except `diagnose` and `liveness_fd`. It can't detect every
+/// The conformance suite tests the methods of this trait, and names those that it leaves out. It can't detect every
 /// mistake, so also go through the [checklist](crate::backend#checklist). Choose each error from the
 /// [table of error kinds](crate::backend#error-kinds).
 ///
