@@ -310,6 +310,7 @@ impl<S: RecordStore> Erased<S> {
 }
 
 #[async_trait]
+#[deny(clippy::missing_trait_methods)]
 impl<S: RecordStore> Inboxes<AnyVersion> for Erased<S> {
     fn inbox<'a>(&self, version: &'a AnyVersion) -> &'a [String] {
         self.typed_inboxes().inbox(version.get())
@@ -325,6 +326,7 @@ impl<S: RecordStore> Inboxes<AnyVersion> for Erased<S> {
 }
 
 #[async_trait]
+#[deny(clippy::missing_trait_methods)]
 impl<S: Purge> Purge for Erased<S> {
     fn scan_unused(
         &self,
@@ -336,5 +338,9 @@ impl<S: Purge> Purge for Erased<S> {
 
     async fn delete(&self, key: &LockKey, version: &AnyVersion) -> Result<bool> {
         self.0.delete(key, version.get()).await
+    }
+
+    async fn delete_all(&self, records: BoxStream<'_, Result<(LockKey, AnyVersion)>>) -> Result<u64> {
+        self.0.delete_all(records.map_ok(|(key, version)| (key, version.get::<S::Version>().clone())).boxed()).await
     }
 }

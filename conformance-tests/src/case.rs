@@ -63,6 +63,9 @@ pub(crate) enum Requirement {
     /// The backend supports `Lease::fence_floor`. On other backends, that method returns `None`.
     Floor,
     LeasesSurviveRestart,
+    RestartMayLoseLeases,
+    /// The store frees the locks of a dead process before they expire.
+    SeesDeath,
     TokensSurviveRestart,
     TokensSurviveLoss,
     /// The case waits for several expiries. Quick mode skips it if the store's shortest lease lasts longer than
@@ -91,7 +94,7 @@ impl Requirement {
     fn missing(self, capabilities: &Capabilities, harness: &dyn Harness) -> Option<(Gap, String)> {
         let faults = harness.faults();
         let has_session = capabilities.lifetime == Lifetime::Session;
-        let survives = capabilities.token_survives;
+        let token_survives = capabilities.token_survives;
         let (is_met, reason) = match self {
             Requirement::Shared => (capabilities.shared, "no shared locks"),
             Requirement::Permits => (capabilities.permits, "no permit locks"),
@@ -106,8 +109,10 @@ impl Requirement {
             Requirement::LeasesSurviveRestart => {
                 (capabilities.leases_survive_restart, "leases do not survive a restart")
             }
-            Requirement::TokensSurviveRestart => (survives.restart, "tokens do not survive a restart"),
-            Requirement::TokensSurviveLoss => (survives.data_loss, "tokens do not survive the loss of all data"),
+            Requirement::RestartMayLoseLeases => (!capabilities.leases_survive_restart, "leases survive a restart"),
+            Requirement::SeesDeath => (capabilities.death_seen_within.is_some(), "dead processes are not detected"),
+            Requirement::TokensSurviveRestart => (token_survives.restart, "tokens do not survive a restart"),
+            Requirement::TokensSurviveLoss => (token_survives.data_loss, "tokens do not survive the loss of all data"),
             Requirement::QuickExpiry => return None,
             Requirement::Crash if has_session => return Requirement::Can(Fault::Death).missing(capabilities, harness),
             Requirement::Crash => return None,
@@ -158,6 +163,12 @@ impl Case {
     pub(crate) fn waits_long(&self, capabilities: &Capabilities) -> bool {
         self.requirements.contains(&Requirement::QuickExpiry)
             && capabilities.expires_within(capabilities.ttl.min) > QUICK_EXPIRY
+    }
+
+    /// Whether the case restarts the server or deletes its data, after which a store may pause its grants.
+    pub(crate) fn may_cause_a_pause(&self, harness: &dyn Harness) -> bool {
+        let is_used = |fault| self.requirements.contains(&Requirement::Can(fault)) && harness.faults().contains(&fault);
+        is_used(Fault::Restart) || is_used(Fault::LoseData)
     }
 
     pub(crate) fn group(&self) -> &'static str {
@@ -253,6 +264,7 @@ pub fn cases() -> Vec<Case> {
         crate::cases::steps::CASES,
         crate::cases::pieces::CASES,
         crate::cases::notes::CASES,
+        crate::cases::note_versions::CASES,
         crate::cases::note_faults::CASES,
         crate::cases::purge_deletions::CASES,
         crate::cases::purge_scans::CASES,
@@ -267,6 +279,7 @@ pub fn cases() -> Vec<Case> {
         crate::cases::answers::CASES,
         crate::cases::late_requests::CASES,
         crate::cases::outages::CASES,
+        crate::cases::failovers::CASES,
         crate::cases::subscriptions::CASES,
         crate::cases::recovery::CASES,
         crate::cases::refusals::CASES,

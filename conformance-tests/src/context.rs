@@ -5,11 +5,12 @@ pub(crate) use crate::waiter::{Granted, Waiting, wait_for, wait_through_faults};
 
 use crate::delay::{failed, failed_in, late};
 use crate::failure::Failure;
+use crate::pauses::{PAUSED_TTL, try_after_pause};
 use crate::proxy::Requests;
 use crate::step::Step;
 use crate::unchecked::{does_not_apply, not_checked};
 use crate::{Harness, Proxy};
-use dlock_core::backend::{Attempt, Capabilities, Lease, Lifetime, LockBackend, Release, Request, Wake};
+use dlock_core::backend::{Attempt, Capabilities, Lease, Lifetime, LockBackend, Release, Request, TtlRange, Wake};
 use dlock_core::{
     Clock, Error, HolderId, HolderInfo, LockInfo, LockKey, Locks, LocksBuilder, LostCause, Moment, Result, Ttl,
 };
@@ -97,9 +98,19 @@ impl CaseContext {
         self.builder(self.client().await).build().expect("a client")
     }
 
-    /// Returns settings with which no request times out and no lock expires during a case.
+    /// Returns a client as a user gets it: it has its own thread, and reads whether its locks have moved. That read
+    /// would disturb a case that counts requests, or injects a fault into one.
+    pub(crate) async fn users_locks(&self) -> Locks {
+        self.patient(Locks::builder(self.client().await).own_thread(true)).build().expect("a client")
+    }
+
+    /// Returns the settings of a client that sends only the requests of its case.
     pub(crate) fn builder(&self, client: Client) -> LocksBuilder {
-        let builder = dlock_core::__private::without_move_check(Locks::builder(client));
+        self.patient(dlock_core::__private::without_move_check(Locks::builder(client)))
+    }
+
+    /// Adds settings with which no request times out and no lock expires during a case.
+    fn patient(&self, builder: LocksBuilder) -> LocksBuilder {
         builder.ttl(self.ttl(60_000)).op_timeout(PATIENCE).label("suite")
     }
 
@@ -162,8 +173,7 @@ impl CaseContext {
     }
 
     pub(crate) fn supported_ttl(&self, least: Duration) -> Duration {
-        let range = self.capabilities.ttl;
-        Ttl::new(least.max(range.min)).expect("a valid TTL").rounded_up_to(range.step).get().min(range.max)
+        supported_ttl(self.capabilities.ttl, least)
     }
 
     /// Ends the case as not applicable unless the store can keep a lock for `time` without a renewal.
@@ -259,6 +269,10 @@ impl CaseContext {
     }
 }
 
+pub(crate) fn supported_ttl(ttl: TtlRange, least: Duration) -> Duration {
+    Ttl::new(least.max(ttl.min)).expect("a valid TTL").rounded_up_to(ttl.step).get().min(ttl.max)
+}
+
 pub(crate) fn now() -> Moment {
     Clock::system().now()
 }
@@ -293,7 +307,7 @@ pub(crate) async fn acquire_again(client: &Client, request: &Request) -> Arc<dyn
 async fn acquire_free(client: &Client, request: &Request, repeat_until: Moment) -> Arc<dyn Lease> {
     let key = request.key().as_str();
     loop {
-        match answered("try_acquire", || client.try_acquire(request)).await {
+        match try_after_pause(client, request, PAUSED_TTL).await {
             Ok(Attempt::Acquired(lease)) => return lease,
             Ok(Attempt::Held(info)) => {
                 Step::TakeFree.wrong(format!("{key:?} is free, but try_acquire answered that it is held: {info:?}"))
@@ -307,10 +321,9 @@ async fn acquire_free(client: &Client, request: &Request, repeat_until: Moment) 
 /// Checks that a lock is held, and returns its [`LockInfo`].
 pub(crate) async fn expect_held(client: &Client, request: &Request) -> LockInfo {
     let key = request.key().as_str();
-    match answered("try_acquire", || client.try_acquire(request))
-        .or_fail(format!("try_acquire of the held lock {key:?}"))
-        .await
-    {
+    // The holder's lease must outlast a pause, so that wait is as short as possible.
+    let attempt = try_after_pause(client, request, Duration::ZERO);
+    match attempt.or_fail(format!("try_acquire of the held lock {key:?}")).await {
         Attempt::Held(info) => info,
         Attempt::Acquired(_) => {
             Step::RefuseHeld.wrong(format!("{key:?} is held, but try_acquire granted it a second time"))

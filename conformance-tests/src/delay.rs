@@ -82,12 +82,15 @@ pub(crate) async fn eventually(limit: Duration, what: &str, mut done: impl Async
 /// Repeats a call while it fails as `Unavailable`, as dlock-core does. Use it after a fault, and for calls with a short
 /// time limit.
 pub(crate) async fn retry<T>(what: &str, mut call: impl AsyncFnMut() -> Result<T>) -> T {
-    let end = now() + PATIENCE;
+    let mut end = now() + PATIENCE;
     loop {
         let is_last = now() >= end;
         match call().await {
             Ok(done) => return done,
-            Err(error) if error.kind() == ErrorKind::Unavailable && !is_last => sleep(Duration::from_millis(20)).await,
+            Err(error) if error.kind() == ErrorKind::Unavailable && !is_last => {
+                end = error.pause_end().map_or(end, |pause_end| end.max(pause_end + STEADY));
+                sleep(Duration::from_millis(20)).await;
+            }
             Err(error) => failed_in(Step::Recover, what, &error),
         }
     }

@@ -5,6 +5,7 @@ use crate::delay::failed_in;
 use crate::explanation;
 use crate::failure::Failure;
 use crate::order::{Rank, rank};
+use crate::pauses::wait_out_pause;
 use crate::runner::is_set;
 use crate::schedule::Turn;
 use crate::starvation::Starvation;
@@ -15,7 +16,7 @@ use dlock_core::backend::{Cancel, Capabilities};
 use futures_util::StreamExt;
 use std::io::Write;
 use std::panic::AssertUnwindSafe;
-use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 use tokio::sync::{OnceCell, watch};
@@ -39,6 +40,8 @@ pub(crate) struct Execution {
     hangs: AtomicUsize,
     failed_repeats: AtomicUsize,
     shows_keys: Arc<OnceCell<bool>>,
+    /// Whether the store may still pause its grants because of an earlier case.
+    may_pause: AtomicBool,
     /// After this has fired, no case is repeated.
     stop: Cancel,
     fails_fast: bool,
@@ -83,6 +86,7 @@ impl Execution {
             hangs: AtomicUsize::new(0),
             failed_repeats: AtomicUsize::new(0),
             shows_keys: Arc::default(),
+            may_pause: AtomicBool::new(false),
             stop,
             fails_fast: false,
             depth: if is_set("DLOCK_CONFORMANCE_QUICK") { Depth::Brief } else { Depth::Full },
@@ -167,22 +171,45 @@ impl Execution {
             && !is_set("DLOCK_CONFORMANCE_STRICT")
     }
 
+    /// Returns a new beginning for keys.
+    fn next_prefix(&self) -> String {
+        format!("{}{:03x}", self.prefix, self.started.fetch_add(1, Ordering::Relaxed))
+    }
+
+    /// Waits until the store grants locks again. Returns the longest TTL for `case`, if longer ones are still paused.
+    fn wait_out_pause_before(&self, case: &Case) -> Option<Duration> {
+        let mut longest_ttl = None;
+        if self.may_pause.load(Ordering::Relaxed) {
+            let harness = self.harness.clone();
+            let prefix = self.next_prefix();
+            let waited = on_own_thread(limit(), Notes::default(), async move || {
+                let capabilities = connect(&harness).await.capabilities();
+                wait_out_pause(&CaseContext::new(harness, capabilities, &prefix, Arc::default(), Depth::Brief)).await
+            });
+            longest_ttl = waited.ok().flatten();
+        }
+        self.may_pause.store(longest_ttl.is_some() || case.may_cause_a_pause(&*self.harness), Ordering::Relaxed);
+        longest_ttl
+    }
+
     fn try_once(&self, case: &Case) -> Try {
         let case = *case;
+        let longest_ttl = self.wait_out_pause_before(&case);
         let limit = if case.is_slow() || case.runs_alone() { 2 * limit() } else { limit() };
         let notes = Notes::default();
         let mut ended = Ok(None);
         let starvation = (self.measure)(&mut || {
             let harness = self.harness.clone();
-            let prefix = format!("{}{:03x}", self.prefix, self.started.fetch_add(1, Ordering::Relaxed));
+            let prefix = self.next_prefix();
             let shows_keys = self.shows_keys.clone();
             let mut last_needed = self.last_needed.subscribe();
             let depth = self.depth;
             let own_rank = rank(case.name);
             ended = on_own_thread(limit, notes.clone(), async move || {
                 let run = async {
-                    let capabilities =
+                    let mut capabilities =
                         if case.opens_the_run() { Capabilities::BASE } else { connect(&harness).await.capabilities() };
+                    capabilities.ttl.max = longest_ttl.unwrap_or(capabilities.ttl.max);
                     let missing = case.missing(&capabilities, &*harness);
                     if missing.is_none() {
                         (case.run)(CaseContext::new(harness, capabilities, &prefix, shows_keys, depth)).await;

@@ -115,7 +115,8 @@ pub trait Harness: Debug + Send + Sync + 'static {
         drop(client);
     }
 
-    /// Kills the store's server and restarts it.
+    /// Kills the store's server and restarts it. If the backend then pauses its grants, the cases wait for that, and
+    /// ask for TTLs of ten seconds. The run itself must begin outside a pause.
     ///
     /// # Errors
     /// Fails if the server can't be restarted.

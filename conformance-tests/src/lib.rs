@@ -73,6 +73,7 @@ mod failure;
 mod harness;
 mod hooks;
 mod order;
+mod pauses;
 pub mod proxy;
 mod refusals;
 mod report;

@@ -5,6 +5,7 @@ const BASIC: &[&str] = &[
     "harness",
     "exclusion::released_lock_is_free_for_everybody",
     "record_store",
+    "inboxes::swap_and_keep_notifies_as_swap_does",
     "similar::versions_are_compared_exactly",
     "atomicity::one_of_many_swaps_succeeds_in_every_state",
     "basics::read_sees_the_change_before_it",

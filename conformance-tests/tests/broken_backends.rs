@@ -7,7 +7,9 @@
 mod broken;
 
 use broken::detection::{Check, Miss, OWN_DEBUG, escapes_without_queue, harness, missed, missed_by_all};
-use broken::{CAUGHT, CAUGHT_WITHOUT_QUEUE, Flaw, Harness as Broken, NAMED, Queues, Remote, Waiters};
+use broken::{
+    CAUGHT, CAUGHT_WITHOUT_QUEUE, Flaw, Harness as Broken, NAMED, Optional, Queues, Remote, Restart, Waiters,
+};
 use dlock_conformance::{Case, Harness, Outcome, cases, run, run_case};
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -68,7 +70,8 @@ fn shown_stores() -> Vec<String> {
 
 /// If this variable is set, the program runs the whole suite on the harness that the value names: a [`Flaw`], `remote`
 /// for the correct store on a TCP server, `subscribed` for that store with notifications, `queues` for the correct
-/// `SessionStore`, or one of the [`misleading_runs`].
+/// `SessionStore`, `pausing` or `lasting` for the correct store with the optional parts, or one of the
+/// [`misleading_runs`].
 /// After a flaw or `remote`, the ending `-without-queue` selects waiters that poll.
 const RUN: &str = "DLOCK_BROKEN_RUN";
 const WITHOUT_QUEUE: &str = "without-queue";
@@ -82,6 +85,25 @@ fn false_alarms_without_queue() -> Vec<String> {
     }
     println!("{}", String::from_utf8_lossy(&output.stdout));
     vec!["a correct backend without a queue fails the suite".to_owned()]
+}
+
+/// Checks that a correct store passes the cases around a restart, whether it pauses then, or keeps its leases without
+/// having promised that. Returns the runs that don't.
+fn false_alarms_after_a_restart() -> Vec<String> {
+    // The last three cases run during the pause of an earlier one.
+    let groups = "outages::clients_survive_a_restart_of_the_server, \
+                  outages::every_client_pauses_until_a_lost_lease_has_ended, \
+                  outages::release_just_after_a_restart_is_noticed, tokens::grow_after_a_restart, \
+                  tokens::grow_after_a_loss_of_data, inspect::list_shows_each_held_lock_once, \
+                  recovery::old_leases_are_lost_after_a_loss_of_data";
+    let check = |harness: &str| {
+        let mut suite = std::process::Command::new(std::env::current_exe().unwrap());
+        let output = suite.env(RUN, harness).env("DLOCK_CONFORMANCE_GROUPS", groups).output().unwrap();
+        let text = squeezed(&output.stdout);
+        let is_right = output.status.success() && text.contains("grant_pause,") == (harness == "lasting");
+        (!is_right).then(|| format!("the run {harness} must pass, and say whether it has checked grant_pause: {text}"))
+    };
+    ["pausing", "lasting"].into_iter().filter_map(check).collect()
 }
 
 #[derive(Debug)]
@@ -99,6 +121,11 @@ const AROUND_THE_CROWD: &str = "exclusion::second_request_of_the_same_client_fin
                                 sessions::watch_sees_a_deletion_since_the_read, \
                                 waiting::many_waits_do_not_delay_other_calls";
 
+/// The cases that a late `ClockReading::sent` can fail.
+const AROUND_THE_CLOCK: &str = "record_store::clock_readings_are_right, record_store::all_replies_show_the_same_clock, \
+                                record_store::clock_readings_span_their_requests, \
+                                record_store::clock_readings_allow_for_slow_replies";
+
 /// Checks that a whole run is red and names the cause, if the harness can't connect or the backend hangs. Returns the
 /// runs that don't.
 fn misleading_runs() -> Vec<String> {
@@ -113,6 +140,8 @@ fn misleading_runs() -> Vec<String> {
         ("SilentConnectionKept", "usual cause: The client keeps a connection that has gone silent"),
         ("WatchesBeginLate", "Fix this first: sessions::watch_sees_a_deletion_since_the_read"),
         ("TableCreatedAfterACheck", "the first clients race to set the store up"),
+        ("SwapAndKeepNotifiesNobody", "swap_and_keep notifies the waiter in Change::granted\n call under test"),
+        ("SentIsTakenAfterTheReply", "span_their_requests\n ClockReading::sent is taken after the reply"),
     ];
     let is_clear = |(harness, cause): &(&str, &str)| {
         let (groups, limit) = match *harness {
@@ -123,6 +152,8 @@ fn misleading_runs() -> Vec<String> {
             "TableCreatedAfterACheck" => ("harness, basics::first_clients_set_the_store_up_together", "200"),
             "SilentConnectionKept" => ("lost_replies::unanswered_try_succeeds_or_frees_the_lock", "200"),
             "WaiterKeepsOneOfTenConnections" | "WatchesBeginLate" => (AROUND_THE_CROWD, "200"),
+            "SwapAndKeepNotifiesNobody" => ("inboxes", "200"),
+            "SentIsTakenAfterTheReply" => (AROUND_THE_CLOCK, "200"),
             _ => ("", "9"),
         };
         let mut suite = std::process::Command::new(std::env::current_exe().unwrap());
@@ -220,6 +251,8 @@ fn main() -> ExitCode {
         Ok("no-server") => return run::<CannotConnect>("broken", || Err("install the server".to_owned())),
         Ok("subscribed") => return run("subscribed", || Ok(Remote::new(None).with_subscriptions(true))),
         Ok("queues") => return run("queues", || Ok(Queues::new(None))),
+        Ok("pausing") => return run("pausing", || Ok(Optional::new(None, Restart::Pauses))),
+        Ok("lasting") => return run("lasting", || Ok(Optional::new(None, Restart::KeepsLeases))),
         Ok(name) => {
             let (name, waiters) = match name.strip_suffix(&format!("-{WITHOUT_QUEUE}")) {
                 Some(name) => (name, Waiters::Poll),
@@ -227,6 +260,9 @@ fn main() -> ExitCode {
             };
             return match Flaw::ALL.iter().copied().find(|flaw| format!("{flaw:?}") == name) {
                 Some(flaw) if flaw.is_of_the_session_store() => run(name, || Ok(Queues::new(Some(flaw)))),
+                Some(flaw) if flaw.is_of_an_optional_part() => {
+                    run(name, || Ok(Optional::new(Some(flaw), Restart::Pauses)))
+                }
                 Some(flaw) if !flaw.is_remote() => {
                     run(name, || Ok(Broken::new(Some(flaw), flaw.is_about_sessions(), None).with_waiters(waiters)))
                 }
@@ -256,7 +292,8 @@ fn main() -> ExitCode {
     let (wanted, unwanted): (Vec<_>, Vec<_>) = checks.partition(|check| is_wanted(check.case.name));
     let (misses, mut wrong) = std::thread::scope(|scope| {
         let misses = scope.spawn(|| missed_by_all(&wanted));
-        let runs = if is_named("whole-runs") {
+        let restarts = is_named("whole-runs-with-restarts").then(|| scope.spawn(false_alarms_after_a_restart));
+        let mut runs = if is_named("whole-runs") {
             [
                 misleading_runs(),
                 early_harness(),
@@ -270,6 +307,7 @@ fn main() -> ExitCode {
         } else {
             Vec::new()
         };
+        runs.extend(restarts.into_iter().flat_map(|thread| thread.join().unwrap()));
         (misses.join().unwrap(), runs)
     });
     // The other cases may have kept the machine busy, so repeat a case alone.
@@ -292,9 +330,7 @@ fn main() -> ExitCode {
     } else {
         ignored += without_queue.len();
     }
-    // The program `suite_tools` has the broken inboxes.
-    let is_tested_elsewhere = |name: &str| is_answered_by_core(name) || name.starts_with("inboxes::");
-    let is_tested = |name: &str| CAUGHT.iter().any(|(tested, _)| *tested == name) || is_tested_elsewhere(name);
+    let is_tested = |name: &str| CAUGHT.iter().any(|(tested, _)| *tested == name) || is_answered_by_core(name);
     wrong.extend(cases.keys().filter(|name| !is_tested(name)).map(|name| format!("{name}: no flaw for this case")));
     let is_used = |flaw: &Flaw| in_whole_runs.contains(flaw) || CAUGHT.iter().any(|(_, flaws)| flaws.contains(flaw));
     wrong.extend(Flaw::ALL.iter().filter(|flaw| !is_used(flaw)).map(|flaw| format!("{flaw:?}: no case for this flaw")));

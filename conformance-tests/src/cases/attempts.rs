@@ -1,8 +1,8 @@
 //! [`Writes`]: one call of each writing method, for the cases of the group `refusals`.
 
-use super::notes::{text_of, write};
+use super::notes::{Swap, text_of, write};
 use super::purging::{NO_DELETION, Purging, idle};
-use super::row::{Row, read};
+use super::row::{Row, TEXT, read};
 use super::variants::{expect_stored, key_of, modes, needs_a_rival, remaining_of};
 use crate::any_store::AnyVersion;
 use crate::context::{
@@ -141,9 +141,12 @@ impl Writes {
     }
 
     async fn add_records(&mut self) {
-        for part in ["swap", "swap-new", "swap_many"] {
+        for part in ["swap", "swap-new", "swap_many", "swap_and_keep"] {
             let row = Row::new(&self.context, part).await;
             let store = row.store.clone();
+            if part == "swap_and_keep" && store.inboxes().is_none() {
+                continue;
+            }
             let is_new = part == "swap-new";
             let mut change = row.next_change((!is_new).then_some(&row.version));
             let mut changes = vec![];
@@ -165,7 +168,12 @@ impl Writes {
                         Answer::of_swap(first.expect("swap_many returns an outcome"), Answer::NotDone(Effect::Unknown))
                     }
                     _ => {
-                        let outcome = store.swap(&changes[0]).await?;
+                        let outcome = match store.inboxes() {
+                            Some(inboxes) if part == "swap_and_keep" => {
+                                inboxes.swap_and_keep(&changes[0], TEXT).await?
+                            }
+                            _ => store.swap(&changes[0]).await?,
+                        };
                         // dlock reads the record after a conflict, so that read may report the refusal.
                         if matches!(outcome, SwapOutcome::Conflict(None)) {
                             store.read(&changes[0].key, now() + STEADY).await?;
@@ -208,18 +216,17 @@ impl Writes {
         if self.client.notes().is_none() {
             return;
         }
-        let old = write(&self.client, &self.context.key("note"), None, "old").await;
-        for (part, expected) in [("note", Some(old)), ("new-note", None)] {
-            let [name, same] = [(); 2].map(|()| self.context.key(part));
+        for (method, is_new) in Swap::ALL.into_iter().flat_map(|method| [(method, false), (method, true)]) {
+            let [name, same] = [(); 2].map(|()| self.context.key(&key_of(("note", method, is_new))));
+            let expected = if is_new { None } else { Some(write(&self.client, &name, None, "old").await) };
             let client = self.client.clone();
             let other = self.other.clone();
             let is_stored = async move { Some(text_of(&other, &same).await.as_deref() == Some("new")) };
-            self.add("swap_note", is_stored.boxed_local(), async move {
-                let notes = client.notes().expect("the client has notes");
+            self.add(method.name(), is_stored.boxed_local(), async move {
                 // dlock-core limits the time of this call.
-                let swapped = tokio::time::timeout(STEADY, notes.swap_note(&name, expected.as_ref(), "new")).await;
+                let swapped = tokio::time::timeout(STEADY, method.send(&client, &name, expected.as_ref(), "new")).await;
                 let Ok(swapped) = swapped else { return Ok(Answer::NotDone(Effect::Unknown)) };
-                Ok(Answer::done_if(swapped?, "false for the present note"))
+                Ok(Answer::done_if(swapped?.is_written(), "false for the present note"))
             });
         }
     }

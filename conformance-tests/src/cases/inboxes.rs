@@ -1,11 +1,12 @@
 //! Checks the obligations of [`Inboxes`].
 
-use super::row::{LIMIT, Row, read, store, swap};
+use super::row::{LIMIT, Read, Row, TEXT, Write, read, store, swap};
+use super::variants::CROWDED;
 use crate::any_store::{AnyRecordStore, AnyVersion};
 use crate::case::declare;
-use crate::context::{CaseContext, OrFail, expect_held, now, waiters};
-use crate::unchecked::does_not_apply;
-use dlock_core::backend::record::{Inboxes, Snapshot, SwapOutcome};
+use crate::context::{CaseContext, Must, NOTICED, OrFail, STALL, expect_held, now, waiters, within};
+use crate::unchecked::{does_not_apply, testing};
+use dlock_core::backend::record::{Entry, Inboxes, Snapshot, SwapOutcome};
 use dlock_core::{HolderId, LockKey};
 use futures_util::future::join_all;
 
@@ -14,12 +15,12 @@ declare! {
     post_stops_an_older_write [Can(RecordStore)];
     duplicated_post_repeats_no_version [Can(RecordStore)];
     posts_are_all_kept_as_they_are [Can(RecordStore)];
+    every_snapshot_has_the_whole_inbox [Can(RecordStore)];
     post_creates_no_record [Can(RecordStore)];
     swap_empties_the_inbox [Can(RecordStore)];
     duplicated_post_creates_no_entry_after_a_break [Can(RecordStore)];
+    swap_and_keep_notifies_as_swap_does [Can(RecordStore), Event];
 }
-
-const TEXT: &str = r#"{"post":1}"#;
 
 fn inboxes(store: &AnyRecordStore) -> &dyn Inboxes<AnyVersion> {
     store.inboxes().unwrap_or_else(|| does_not_apply("no inboxes"))
@@ -114,6 +115,28 @@ async fn posts_are_all_kept_as_they_are(context: CaseContext) {
     }
 }
 
+/// A client's next write applies the posts of the snapshot that it has, and removes all others.
+async fn every_snapshot_has_the_whole_inbox(context: CaseContext) {
+    let mut row = row(&context).await;
+    keep(&mut row, r#"{"kept":1}"#).await;
+    let stale = row.next_change(Some(&row.version));
+    post(&row.store, &row.key, TEXT).await;
+    let reply = post(&row.store, &row.key, r#"{"post":2}"#).await;
+    let check = |source: &str, found: &Snapshot<AnyVersion>| {
+        let inbox = found.version.as_ref().map_or(&[][..], |version| inboxes(&row.store).inbox(version));
+        assert!(inbox == [r#"{"kept":1}"#, TEXT, r#"{"post":2}"#], "the record from {source} has the inbox {inbox:?}");
+    };
+    for read in Read::ALL {
+        check(read.name(), &read.send(&row).await);
+    }
+    check("post", &reply);
+    for write in Write::all_of(&row.store) {
+        if let SwapOutcome::Conflict(Some(found)) = write.send(&row.store, &stale).await {
+            check(&format!("a conflict of {}", write.name()), &found);
+        }
+    }
+}
+
 async fn post_creates_no_record(context: CaseContext) {
     let store = store(&context).await;
     let key = context.key("missing");
@@ -126,15 +149,20 @@ async fn post_creates_no_record(context: CaseContext) {
 
 async fn swap_empties_the_inbox(context: CaseContext) {
     let mut row = row(&context).await;
-    for kept in [&[r#"{"kept":1}"#][..], &[]] {
-        post(&row.store, &row.key, TEXT).await;
-        row.version = version_of(&row).await;
-        match kept.first() {
-            Some(text) => keep(&mut row, text).await,
-            None => drop(row.change().await),
-        }
-        row.check_unchanged("a read after a swap").await;
-        assert_eq!(inboxes(&row.store).inbox(&row.version), kept, "a swap left other texts (left) in the inbox");
+    for write in Write::all_of(&row.store) {
+        post(&row.store, &row.key, r#"{"post":2}"#).await;
+        let change = row.next_change(Some(&version_of(&row).await));
+        let call = write.name();
+        let outcome = write.send(&row.store, &change).await;
+        let SwapOutcome::Written { version: Some(version), .. } = outcome else {
+            // A batch does not wait for other transactions.
+            assert!(write == Write::SwapMany, "{call} with the present version returned {outcome:?}");
+            continue;
+        };
+        (row.record, row.version) = (change.next, version);
+        row.check_unchanged(&format!("a read after {call}")).await;
+        let kept = Vec::from_iter((write == Write::SwapAndKeep).then_some(TEXT));
+        assert_eq!(inboxes(&row.store).inbox(&row.version), kept, "{call} left other texts (left) in the inbox");
     }
 }
 
@@ -162,5 +190,42 @@ async fn duplicated_post_creates_no_entry_after_a_break(context: CaseContext) {
         client.withdraw(&request).or_fail("withdraw").await;
         assert_eq!(waiters(&client, &row.key).await, expected, "after a post and a write, the queue (left) is wrong");
         client.break_lock(&row.key, &id).or_fail("break_lock").await;
+    }
+}
+
+/// dlock passes no change that grants a lock to `swap_many`.
+async fn swap_and_keep_notifies_as_swap_does(context: CaseContext) {
+    let mut row = row(&context).await;
+    let waiter = store(&context).await;
+    for write in [Write::Swap, Write::SwapAndKeep] {
+        let id = HolderId::random();
+        let subscription = waiter.notifier().subscribe(id.clone());
+        let mut change = row.next_change(Some(&row.version));
+        let holder = &mut change.next.holders[0];
+        holder.entry = Entry { id: id.clone(), origin: waiter.origin(), ..holder.entry.clone() };
+        holder.token = change.next.last_token;
+        change.granted.push(id.clone());
+        let since = row.version.clone();
+        let mut is_woken = std::pin::pin!(async {
+            tokio::select! {
+                () = subscription.notified() => {}
+                woken = waiter.wait_for_change(&change.key, &id, Some(&since), LIMIT) => woken.must("wait_for_change"),
+            }
+        });
+        // A store may wake a waiter without a reason.
+        let is_woken_early = tokio::time::timeout(NOTICED / 2, &mut is_woken).await.is_ok();
+        let call = write.name();
+        let outcome = write.send(&row.store, &change).await;
+        let SwapOutcome::Written { version: Some(version), .. } = outcome else {
+            panic!("{call} with the present version returned {outcome:?}")
+        };
+        (row.record, row.version) = (change.next.clone(), version);
+        // dlock does this after each write, which is enough if the clients of one machine share their notifier.
+        row.store.notifier().notify(&id);
+        if !is_woken_early {
+            let what = format!("{call} notifies the waiter in Change::granted");
+            let limit = context.hand_over_limit() + CROWDED + STALL;
+            testing(|| Some(format!("`{call}`")), within(limit, &what, is_woken)).await;
+        }
     }
 }

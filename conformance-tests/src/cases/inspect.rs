@@ -57,30 +57,25 @@ async fn inspect_shows_holders_and_waiters(context: CaseContext) {
     assert_eq!(info.key, context.key("a"), "inspect answered for another key");
     let holder = only_holder(&two, &context.key("a")).await;
     assert_eq!((&holder.id, holder.token), (&lease.holder(), Some(lease.token())), "inspect (left), lease (right)");
-    assert_eq!(holder.label.as_deref(), shows.label.then_some("the holder"), "the label of the holder");
+    // A backend may show more than it declares, but nothing wrong.
+    let check_label = |shown: Option<&str>, label: &str| {
+        assert!(shown == Some(label) || shown.is_none() && !shows.label, "the label of {label} is {shown:?}");
+    };
+    check_label(holder.label.as_deref(), "the holder");
     assert_eq!(holder.mode, shows.label.then_some(Mode::Exclusive).or(holder.mode), "the mode of the holder");
-    assert_eq!(
-        holder.remaining.is_some(),
-        shows.remaining,
-        "inspect must show the remaining time only if the backend declares it"
-    );
+    assert!(holder.remaining.is_some() || !shows.remaining, "inspect lacks the remaining time, which is declared");
     if let Some(remaining) = holder.remaining {
         let least = (lease.ttl() / 2).saturating_sub(now().since(requested));
         assert!(remaining <= lease.ttl() && remaining > least, "{remaining:?} of {:?} are shown", lease.ttl());
     }
-    assert_eq!(
-        holder.since.is_some(),
-        shows.since,
-        "inspect must show the start time of the lease only if the backend declares it"
-    );
+    assert!(holder.since.is_some() || !shows.since, "inspect lacks the start time of the lease, which is declared");
     if let Some(since) = holder.since {
         let apart = since.duration_since(start).unwrap_or_else(|error| error.duration());
         assert!(apart < Duration::from_secs(60), "the start time of the lease is wrong by {apart:?}");
     }
     if shows.waiters {
         let waiters = info.waiters.clone().expect("the backend declares that it shows waiters");
-        let label = waiters.first().and_then(|waiter| waiter.label.as_deref());
-        assert_eq!(label, shows.label.then_some("the waiter"), "the label of the waiter");
+        check_label(waiters.first().and_then(|waiter| waiter.label.as_deref()), "the waiter");
     }
     let listed = list(&two, &context.name("a")).await;
     let mistake = format!("list and inspect show different ids: {listed:?} and {info:?}");

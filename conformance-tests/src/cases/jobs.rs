@@ -23,9 +23,9 @@ declare! {
 
 /// Returns two clients. If the backend keeps no notes, the case ends and counts as ignored.
 async fn clients(context: &CaseContext) -> [Locks; 2] {
-    let one = context.locks().await;
+    let one = context.users_locks().await;
     notes_of(one.backend());
-    [one, context.locks().await]
+    [one, context.users_locks().await]
 }
 
 /// Calls a job whose body does nothing, and returns whether the body ran.

@@ -1,11 +1,12 @@
 //! The cases of the group `notes` in which a request or a reply is lost or late.
 
 use super::inject::{MOST_REQUESTS, Round, deliver, for_first_requests, interrupted, retry};
-use super::notes::{notes_of, swap, text_of, write};
+use super::notes::{Listing, Swap, notes_of, swap, text_of, write};
+use super::variants::key_of;
 use crate::case::declare;
 use crate::context::{CaseContext, Client, OP_TIMEOUT};
 use crate::proxy::{Action, Requests};
-use dlock_core::backend::Note;
+use dlock_core::backend::{Note, NoteSwap};
 use dlock_core::{Effect, Error, ErrorKind, LockKey, Result};
 use futures_util::TryStreamExt;
 use futures_util::future::join_all;
@@ -19,7 +20,7 @@ declare! {
 }
 
 /// Drops a call that takes too long, as dlock-core does.
-async fn limited<T>(call: impl Future<Output = Result<T>>) -> Result<T> {
+pub(super) async fn limited<T>(call: impl Future<Output = Result<T>>) -> Result<T> {
     let no_answer = |_| Err(Error::new(ErrorKind::Unavailable, "no answer in time").with_effect(Effect::Unknown));
     tokio::time::timeout(2 * OP_TIMEOUT, call).await.unwrap_or_else(no_answer)
 }
@@ -32,23 +33,26 @@ pub(super) async fn read_after_fault(client: &Client, name: &LockKey) -> Option<
 /// Runs `play` for each request of a swap that creates a note, and of one that replaces a note. `play` gets a client
 /// behind a proxy, and the note that this client has read.
 #[allow(clippy::future_not_send, reason = "a case runs on one thread")]
-async fn for_each_swap(
+pub(super) async fn for_each_swap(
     context: &CaseContext,
     direct: &Client,
+    methods: &[Swap],
     actions: &[Action],
-    play: impl AsyncFn(&Round<'_>, &Client, Option<&Note>),
+    play: impl AsyncFn(&Round<'_>, Swap, &Client, Option<&Note>),
 ) {
-    join_all([("new", None), ("old", Some("first"))].map(async |(variant, text)| {
+    let variants = methods.iter().flat_map(|method| [(*method, None), (*method, Some("first"))]);
+    join_all(variants.map(async |(method, text)| {
+        let variant = key_of((method, if text.is_some() { "old" } else { "new" }));
         let proxy = context.proxy().await;
         let client = context.client_with_timeout(&proxy, OP_TIMEOUT).await;
         for &action in actions {
-            for_first_requests(context, &proxy, variant, action, MOST_REQUESTS, async |round| {
+            for_first_requests(context, &proxy, &variant, action, MOST_REQUESTS, async |round| {
                 if let Some(text) = text {
                     write(direct, &round.key(), None, text).await;
                 }
                 let expected = read_after_fault(&client, &round.key()).await;
-                round.begin("swap_note");
-                play(round, &client, expected.as_ref()).await;
+                round.begin(method.name());
+                play(round, method, &client, expected.as_ref()).await;
             })
             .await;
         }
@@ -57,9 +61,9 @@ async fn for_each_swap(
 }
 
 /// Checks the result of a swap against what the store contains afterwards.
-fn check_swap(round: &Round<'_>, swapped: Result<bool>, is_written: bool) {
+fn check_swap(round: &Round<'_>, swapped: Result<NoteSwap>, is_written: bool) {
     match swapped {
-        Ok(answer) => assert_eq!(answer, is_written, "the answer of swap_note (left), and whether its text is stored"),
+        Ok(answer) => assert_eq!(answer.is_written(), is_written, "a swap's answer (left), and whether it has written"),
         Err(error) => {
             round.check_error(&error);
             assert!(
@@ -73,12 +77,12 @@ fn check_swap(round: &Round<'_>, swapped: Result<bool>, is_written: bool) {
 async fn unanswered_swap_is_in_doubt(context: CaseContext) {
     let direct = context.client().await;
     let actions = [Action::LoseRequest, Action::LoseReply, Action::CutReply, Action::Stall];
-    for_each_swap(&context, &direct, &actions, async |round, client, expected| {
+    for_each_swap(&context, &direct, &Swap::ALL, &actions, async |round, method, client, expected| {
         let rule = round.arm();
         // With the name as its text, the proxy finds the request even if the backend encodes names.
-        let swapped = limited(notes_of(client).swap_note(&round.key(), expected, &round.name())).await;
+        let swapped = limited(method.send(client, &round.key(), expected, &round.name())).await;
         rule.end();
-        assert!(!matches!(swapped, Ok(false)), "nobody else has written the note, but swap_note returned false");
+        assert!(!matches!(swapped, Ok(NoteSwap::Conflict)), "nobody else has written the note, but the swap failed");
         check_swap(round, swapped, text_of(&direct, &round.key()).await == Some(round.name()));
     })
     .await;
@@ -86,9 +90,9 @@ async fn unanswered_swap_is_in_doubt(context: CaseContext) {
 
 async fn late_swap_does_not_replace_a_newer_note(context: CaseContext) {
     let direct = context.client().await;
-    for_each_swap(&context, &direct, &[Action::Hold], async |round, client, expected| {
+    for_each_swap(&context, &direct, &Swap::ALL, &[Action::Hold], async |round, method, client, expected| {
         let name = round.key();
-        let late = limited(notes_of(client).swap_note(&name, expected, name.as_str()));
+        let late = limited(method.send(client, &name, expected, name.as_str()));
         let (swapped, was_overtaken) = interrupted(&round.arm(), late, swap(&direct, &name, expected, "newer")).await;
         let winner = if was_overtaken { "newer" } else { name.as_str() };
         assert_eq!(text_of(&direct, &name).await.as_deref(), Some(winner), "the note (left) after a late request");
@@ -103,17 +107,18 @@ async fn failed_read_is_not_a_missing_note(context: CaseContext) {
     let client = context.client_with_timeout(&proxy, OP_TIMEOUT).await;
     let name = context.key("a");
     let mut present = None;
-    for (action, nth) in (0..4).flat_map(|nth| [(Action::LoseReply, nth), (Action::CutReply, nth)]) {
+    let faults = (0..4).flat_map(|nth| [(Action::LoseReply, nth), (Action::CutReply, nth)]);
+    for (listing, (action, nth)) in faults.flat_map(|fault| Listing::ALL.map(|listing| (listing, fault))) {
         read_after_fault(&client, &name).await;
-        let fault = format!("{action:?} of request {nth}");
+        let fault = format!("{action:?} of request {nth} of read_note and {}", listing.name());
         present = Some(write(&direct, &name, present.as_ref(), &fault).await);
         let rule = proxy.on(Requests::all(), nth, action);
         let read =
             limited(notes_of(&client).read_note(&name)).await.map(|note| Vec::from_iter(note.map(|note| note.text)));
-        let listed =
-            limited(notes_of(&client).list_notes(context.prefix()).map_ok(|(_, text)| text).try_collect()).await;
+        let texts = listing.begin(&client, context.prefix()).map_ok(|(_, text)| text.unwrap_or_default());
+        let listed = limited(texts.try_collect()).await;
         rule.end();
-        for (call, answer) in [("read_note", read), ("list_notes", listed)] {
+        for (call, answer) in [("read_note", read), (listing.name(), listed)] {
             match answer {
                 Ok(texts) => assert_eq!(texts, [fault.as_str()], "the answer of {call} (left) after {fault}"),
                 Err(error) => {
@@ -127,7 +132,7 @@ async fn failed_read_is_not_a_missing_note(context: CaseContext) {
 async fn dropped_call_does_not_disturb_later_calls(context: CaseContext) {
     let direct = context.client().await;
     let other = write(&direct, &context.key("other"), None, "other").await;
-    for_each_swap(&context, &direct, &[Action::Hold], async |round, client, expected| {
+    for_each_swap(&context, &direct, &[Swap::Plain], &[Action::Hold], async |round, _, client, expected| {
         let name = round.key();
         let rule = round.arm();
         let calls = async {

@@ -1,12 +1,12 @@
 //! The cases of the group `record_store` for the writes that a store may offer besides `swap`. Each must be as atomic
 //! as `swap`.
 
-use super::row::{LIMIT, Row, read, store, swap};
+use super::row::{LIMIT, Row, Write, read, store, swap};
 use crate::any_store::{AnyRecordStore, AnyVersion};
 use crate::case::declare;
 use crate::context::{CaseContext, OrFail, answered, now};
 use crate::delay::fail_with;
-use crate::unchecked::does_not_apply;
+use crate::unchecked::{does_not_apply, testing};
 use dlock_core::LockKey;
 use dlock_core::backend::record::{Change, Record, SwapOutcome};
 use futures_util::future::join_all;
@@ -17,6 +17,7 @@ declare! {
     record_store:
     one_of_many_batches_succeeds [Can(RecordStore)];
     batches_in_opposite_orders_do_not_deadlock [Can(RecordStore)];
+    other_writes_are_one_step [Can(RecordStore)];
 }
 
 const WRITERS: usize = 6;
@@ -128,4 +129,39 @@ async fn write_batch(store: &AnyRecordStore, changes: &[Change<AnyVersion>]) -> 
         SwapOutcome::Conflict(_) | SwapOutcome::Throttled(_) => None,
     });
     written.collect()
+}
+
+async fn other_writes_are_one_step(context: CaseContext) {
+    let mut writes = Write::all_of(&store(&context).await);
+    writes.retain(|write| *write != Write::Swap);
+    if writes.is_empty() {
+        does_not_apply("no batches and no inboxes");
+    }
+    let stores = stores(&context).await;
+    for write in writes {
+        let row = Row::new(&context, write.name()).await;
+        testing(|| Some(format!("`{}`", write.name())), race(&stores, &row, write)).await;
+    }
+}
+
+/// Lets each store read and write the row again and again, so that a write can follow another one within its call.
+async fn race(stores: &[AnyRecordStore], row: &Row, write: Write) {
+    let writers = stores.iter().map(async |store| {
+        let mut written = Vec::new();
+        for _ in 0..2 * ROUNDS {
+            let (_, old) = read(store, &row.key).await.expect("the record exists");
+            if let SwapOutcome::Written { version, .. } = write.send(store, &row.next_change(Some(&old))).await {
+                written.push((old, version));
+            }
+        }
+        written
+    });
+    let written = join_all(writers).await.concat();
+    let call = write.name();
+    for (index, (old, new)) in written.iter().enumerate() {
+        for (other_old, other_new) in &written[..index] {
+            assert!(old != other_old, "two holders: two calls of {call} that expected {old:?} succeeded");
+            assert!(new != other_new, "two calls of {call} returned the same version {new:?}");
+        }
+    }
 }

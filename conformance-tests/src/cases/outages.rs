@@ -6,11 +6,12 @@ use crate::context::{
     CaseContext, Must, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, STEADY, acquire_now, check_time, eventually, expect_held,
     expect_holders, in_time, joined, now, release, sleep, wait_for, wait_through_faults, within,
 };
-use crate::delay::{failed, late, loss_of, lost};
+use crate::delay::{failed, late, lost};
+use crate::pauses::{PAUSED_TTL, is_paused};
 use crate::proxy::{Action, Direction, Proxy, Requests};
-use crate::unchecked::{not_checked, testing};
+use crate::unchecked::{does_not_apply, not_checked, testing};
 use dlock_core::backend::{Attempt, Lifetime, Release};
-use dlock_core::{Clock, Effect, ErrorKind, LocksBuilder, LostCause, Result};
+use dlock_core::{Clock, Effect, ErrorKind, LockGuard, LocksBuilder, LostCause, Result};
 use futures_util::TryStreamExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -278,10 +279,10 @@ async fn clients_survive_a_restart_of_the_server(context: CaseContext) {
     late("each restart took about as long as the lease lasts".to_owned());
 }
 
-/// Returns `false` if a slow restart made the holder lose the lock .
+/// Returns `false` if a slow restart made the holder lose the lock.
 async fn survives_a_restart(context: &CaseContext, part: &str, ttl: Duration) -> bool {
-    let one = context.locks().await;
-    let two = context.locks().await;
+    let one = context.users_locks().await;
+    let two = context.users_locks().await;
     let name = context.name(part);
     let other = context.name(&format!("{part}other"));
     let guard = one.lock(&name).ttl(ttl).acquire().or_fail("acquire").await;
@@ -290,23 +291,12 @@ async fn survives_a_restart(context: &CaseContext, part: &str, ttl: Duration) ->
     let start = now();
     context.harness.restart().await.expect("the harness restarts the server");
     retry("inspect by the same client", async || two.inspect(&other).await).await;
-    let next = retry("try_acquire by the same client", async || two.lock(&other).try_acquire().await).await;
+    let free = two.lock(&other).ttl(context.supported_ttl(PAUSED_TTL));
+    let next = retry("try_acquire by the same client", async || free.try_acquire().await).await;
     next.expect("the lock is free, but was reported as held").release().or_fail("release").await;
     let restart = now().since(start);
-    if context.capabilities.leases_survive_restart {
-        // Wait until the lease is renewed after the restart.
-        let held = guard.held();
-        let granted = guard.valid_until();
-        let is_valid = tokio::select! {
-            _ = held.renewed(granted) => guard.is_valid(),
-            _ = guard.lost() => false,
-        };
-        if !is_valid && restart > ttl / 3 {
-            return false;
-        }
-        if !is_valid {
-            lost(&format!("a restart of {restart:.1?} cost a lock with a TTL of {ttl:?}"), guard.lost().await);
-        }
+    // A store that promises nothing may still keep the lease.
+    if is_renewed(&guard).await {
         if waiting.is_finished() {
             match joined(waiting.await) {
                 Ok(next) => panic!(
@@ -317,16 +307,38 @@ async fn survives_a_restart(context: &CaseContext, part: &str, ttl: Duration) ->
                 Err(error) => failed(&format!("a wait during a restart of {restart:.1?}"), &error),
             }
         }
+        let holders = retry("inspect after a restart", async || two.inspect(&name).await).await.holders;
+        assert!(
+            holders.iter().any(|holder| holder.id == guard.holder()) || !guard.is_valid(),
+            "the store lost a lease in a restart, but its renewal succeeded"
+        );
         guard.release().or_fail("release").await;
+    } else if context.capabilities.leases_survive_restart {
+        if restart > ttl / 3 {
+            return false;
+        }
+        lost(&format!("a restart of {restart:.1?} cost a lock with a TTL of {ttl:?}"), guard.lost().await);
     } else {
-        // The next renewal detects that the store has lost the lock.
-        let cause = loss_of(&guard, guard.ttl(), "the holder is notified that it lost its lock in a restart").await;
+        let cause = guard.lost().await;
         let is_plausible = matches!(cause, LostCause::Revoked | LostCause::SessionEnded | LostCause::Expired);
         assert!(is_plausible, "the holder lost its lock in a restart, but the guard reported another cause: {cause}");
     }
     let next = joined(within(PATIENCE, "the waiter gets the lock after a restart", waiting).await);
     next.must("acquire").release().or_fail("release").await;
     true
+}
+
+/// Waits until the lock is renewed or lost.
+async fn is_renewed(guard: &LockGuard) -> bool {
+    let held = guard.held();
+    let ended = async {
+        tokio::select! {
+            _ = held.renewed(guard.valid_until()) => {}
+            _ = guard.lost() => {}
+        }
+    };
+    within(guard.ttl() + PATIENCE, "a lock is renewed or lost after a restart", ended).await;
+    guard.is_valid()
 }
 
 /// The number of tasks that send requests when the server restarts.
@@ -386,7 +398,15 @@ async fn release_just_after_a_restart_is_noticed(context: CaseContext) {
     // The waiter's client has probably not reconnected yet.
     retry("a release after a restart", async || lease.release(now() + STEADY).await).await;
     let what = "a waiter notices a release that it missed during a restart";
-    release_after_fault(&in_time(RECOVERY + context.hand_over_limit(), what, waiting.granted(what)).await.lease).await;
+    let released = now();
+    let limit = RECOVERY + context.hand_over_limit();
+    let is_waiting = tokio::time::timeout(limit, waiting.finished()).await.is_err();
+    if is_waiting && is_paused(&two, &context.request("other")).await {
+        does_not_apply("the store pauses its grants after a restart");
+    }
+    let next = waiting.granted(what).await;
+    check_time(next.at.since(released), limit, what);
+    release_after_fault(&next.lease).await;
 }
 
 async fn every_operation_survives_a_reset_connection(context: CaseContext) {

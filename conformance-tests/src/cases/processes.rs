@@ -2,9 +2,11 @@
 
 use super::subscriptions::{Sleeper, TRIES};
 use crate::case::declare;
-use crate::context::{CaseContext, OrFail, acquire_now, answered, joined, now, release};
+use crate::context::{
+    CaseContext, NOTICED, OrFail, STALL, acquire_now, answered, eventually, expect_held, inspect, joined, now, release,
+};
 #[cfg(unix)]
-use crate::context::{PATIENCE, expect_held, expect_holders, wait_for, within};
+use crate::context::{PATIENCE, expect_holders, wait_for, within};
 use crate::delay::{check_until, late};
 use crate::worker;
 #[cfg(unix)]
@@ -27,6 +29,7 @@ declare! {
     wall_clock_of_a_client_does_not_matter [Can(Processes), Crash] => RefuseHeld;
     time_zone_and_locale_of_a_client_do_not_matter [Can(Processes)];
     release_notifies_a_waiter_in_another_process [Can(Processes), Event];
+    lock_of_a_killed_process_is_free_in_the_declared_time [Can(Processes), SeesDeath];
 }
 
 async fn one_process_holds_the_lock_at_a_time(context: CaseContext) {
@@ -142,4 +145,16 @@ async fn release_notifies_a_waiter_in_another_process(context: CaseContext) {
         }
     }
     late("a release sends no notification to a waiter in another process".to_owned());
+}
+
+async fn lock_of_a_killed_process_is_free_in_the_declared_time(context: CaseContext) {
+    let client = context.client().await;
+    let mut holder = Peer::start(&context, &[]).await;
+    assert!(holder.try_acquire("a").await, "another process did not get a free lock");
+    expect_held(&client, &context.request("a")).await;
+    drop(holder);
+    let limit = context.capabilities.death_seen_within.unwrap_or_default() + NOTICED + STALL;
+    let is_free = async || !inspect(&client, &context.key("a")).await.is_held();
+    eventually(limit, "the lock of a killed process is free", is_free).await;
+    release(&acquire_now(&client, &context.request("a")).await).await;
 }

@@ -9,7 +9,7 @@ use crate::context::{
 };
 use dlock_core::LockKey;
 use dlock_core::backend::record::{Record, SwapOutcome};
-use futures_util::TryStreamExt;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use std::time::Duration;
 
 declare! {
@@ -65,6 +65,14 @@ async fn deletion_needs_the_current_version(context: CaseContext) {
     for earlier in [first, second] {
         expect_refused(earlier, "the version of an earlier record of the same key").await;
     }
+    // A purger passes its records on together, and a store may have a statement of its own for that.
+    let used = context.key("used");
+    let stale = purging.write(&used, &idle()).await;
+    purging.write(&used, &idle()).await;
+    let records = [(used.clone(), stale), (key.clone(), purging.write(&key, &idle()).await)];
+    let deleted = purging.store.delete_all(stream::iter(records).map(Ok).boxed()).or_fail("a purge").await;
+    assert!(purging.has(&used).await, "a purge of several records deleted one that was written after the scan");
+    assert_eq!(deleted, u64::from(!purging.has(&key).await), "the number (left) of records that a purge has deleted");
 }
 
 async fn deletion_and_swap_do_not_both_succeed(context: CaseContext) {

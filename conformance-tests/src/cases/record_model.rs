@@ -1,6 +1,6 @@
 //! The cases of the group `record_store` that give each optional method the checks of the method that it stands in for.
 
-use super::row::{LIMIT, Row, store};
+use super::row::{LIMIT, Row, Write, store};
 use crate::Fault;
 use crate::any_store::{AnyRecordStore, AnyVersion};
 use crate::case::{Requirement, declare};
@@ -167,9 +167,12 @@ impl Model {
             _ => {
                 let rows = self.any_rows(1);
                 let change = self.any_change(rows[0]);
-                let outcome = store.swap(&change).or_fail("swap").await;
-                self.apply("`swap`", rows[0], &change, outcome);
-                ("`swap`", rows)
+                let keeps = store.inboxes().is_some() && change.expected.is_some() && self.random.random_bool(0.5);
+                let (write, call) =
+                    if keeps { (Write::SwapAndKeep, "`swap_and_keep`") } else { (Write::Swap, "`swap`") };
+                let outcome = write.send(&store, &change).await;
+                self.apply(call, rows[0], &change, outcome);
+                (call, rows)
             }
         };
         self.check_reads(call, &rows).await;

@@ -1,7 +1,7 @@
 //! Checks the swaps, reads and scans of a record store.
 
 use super::inject::retry;
-use super::row::{LIMIT, Row, read, store, swap, swap_until_not_throttled};
+use super::row::{LIMIT, Row, Write, read, store, swap, swap_until_not_throttled};
 use super::tokens::clock_passes;
 use super::variants::CROWDED;
 use crate::Fault;
@@ -223,12 +223,14 @@ async fn conflict_returns_the_current_record(context: CaseContext) {
     let mut row = Row::new(&context, "a").await;
     let old = row.change().await;
     let other = store(&context).await;
-    for expected in [Some(&old), None] {
-        let outcome = other.swap(&row.next_change(expected)).or_fail("swap").await;
-        assert!(!matches!(outcome, SwapOutcome::Written { .. }), "a swap with the wrong version succeeded");
+    let with_old_version = Write::all_of(&other).into_iter().map(|write| (write, Some(&old)));
+    for (write, expected) in with_old_version.chain([(Write::Swap, None)]) {
+        let call = write.name();
+        let outcome = write.send(&other, &row.next_change(expected)).await;
+        assert!(!matches!(outcome, SwapOutcome::Written { .. }), "{call} with the wrong version succeeded");
         if let SwapOutcome::Conflict(Some(shown)) = outcome {
-            assert_eq!(shown.version.as_ref(), Some(&row.version), "a conflict returned the wrong version (left)");
-            assert_eq!(shown.record, row.record, "a conflict returned the wrong record (left)");
+            assert_eq!(shown.version.as_ref(), Some(&row.version), "a conflict of {call} has the wrong version (left)");
+            assert_eq!(shown.record, row.record, "a conflict of {call} has the wrong record (left)");
         }
     }
 }

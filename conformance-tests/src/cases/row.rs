@@ -4,7 +4,8 @@ use crate::any_store::{AnyRecordStore, AnyVersion};
 use crate::context::{CaseContext, Client, Must, NOTICED, OrFail, PATIENCE, acquire_now, now, sleep};
 use crate::step::Step;
 use dlock_core::LockKey;
-use dlock_core::backend::record::{Change, Record, SwapOutcome};
+use dlock_core::backend::record::{Change, Record, Snapshot, SwapOutcome};
+use futures_util::TryStreamExt;
 use std::time::Duration;
 
 /// How long the store may take to reply.
@@ -106,5 +107,82 @@ pub(super) async fn swap_until_not_throttled(
             SwapOutcome::Throttled(_) => sleep(NOTICED).await,
             outcome => return outcome,
         }
+    }
+}
+
+/// A text for an inbox, which no client applies.
+pub(super) const TEXT: &str = r#"{"post":1}"#;
+
+/// A method that writes a record if it has the expected version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Write {
+    Swap,
+    SwapMany,
+    SwapAndKeep,
+}
+
+impl Write {
+    /// The methods that dlock calls on this store.
+    pub(super) fn all_of(store: &AnyRecordStore) -> Vec<Self> {
+        let has_batches = store.max_batch_size().max(store.max_bulk_size()) > 1;
+        let all = [(Self::Swap, true), (Self::SwapMany, has_batches), (Self::SwapAndKeep, store.inboxes().is_some())];
+        all.into_iter().filter_map(|(write, is_used)| is_used.then_some(write)).collect()
+    }
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Swap => "swap",
+            Self::SwapMany => "swap_many",
+            Self::SwapAndKeep => "swap_and_keep",
+        }
+    }
+
+    pub(super) async fn send(self, store: &AnyRecordStore, change: &Change<AnyVersion>) -> SwapOutcome<AnyVersion> {
+        let outcome = match self {
+            Self::Swap => store.swap(change).await,
+            Self::SwapMany => (store.swap_many(std::slice::from_ref(change)).await)
+                .map(|mut outcomes| outcomes.pop().expect("swap_many must return one outcome per change")),
+            Self::SwapAndKeep => store.inboxes().expect("the store has inboxes").swap_and_keep(change, TEXT).await,
+        };
+        outcome.must(self.name())
+    }
+}
+
+/// A method that returns a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Read {
+    One,
+    Many,
+    Scan,
+    ScanUsed,
+}
+
+impl Read {
+    pub(super) const ALL: [Self; 4] = [Self::One, Self::Many, Self::Scan, Self::ScanUsed];
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::One => "read",
+            Self::Many => "read_many",
+            Self::Scan => "scan",
+            Self::ScanUsed => "scan_used",
+        }
+    }
+
+    /// Returns the row's record. No other key may begin with the row's.
+    pub(super) async fn send(self, row: &Row) -> Snapshot<AnyVersion> {
+        let Row { store, key, .. } = row;
+        let found = match self {
+            Self::One => store.read(key, now() + LIMIT).await.map(Some),
+            Self::Many => {
+                // A store may pass a single key on to `read`.
+                let keys = [key.clone(), LockKey::new(format!("{key}-missing")).expect("a valid key")];
+                let found = store.read_many(&keys, now() + LIMIT).await;
+                found.and_then(|found| found.into_iter().next().transpose())
+            }
+            Self::Scan => store.scan(key.as_str()).map_ok(|(_, found)| found).try_next().await,
+            Self::ScanUsed => store.scan_used(key.as_str()).map_ok(|(_, found)| found).try_next().await,
+        };
+        found.must(self.name()).unwrap_or_else(|| panic!("{} left out the record of a held lock", self.name()))
     }
 }

@@ -1,6 +1,6 @@
 //! Runs cases on backends with bugs, and finds the bugs that they miss.
 
-use super::{CAUGHT, CAUGHT_WITHOUT_QUEUE, Flaw, Harness as Broken, NAMED, Queues, Remote, Waiters};
+use super::{CAUGHT, CAUGHT_WITHOUT_QUEUE, Flaw, Harness as Broken, NAMED, Optional, Queues, Remote, Restart, Waiters};
 use dlock_conformance::{Case, Harness, Outcome, run_case};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -27,6 +27,8 @@ pub(crate) fn harness(kind: Flaw, flaw: Option<Flaw>, waiters: Waiters, file: Op
         Arc::new(Remote::new(flaw).with_waiters(waiters).with_subscriptions(kind.needs_a_subscription()))
     } else if kind.is_of_the_session_store() {
         Arc::new(Queues::new(flaw))
+    } else if kind.is_of_an_optional_part() {
+        Arc::new(Optional::new(flaw, Restart::Pauses))
     } else {
         Arc::new(Broken::new(flaw, kind.is_about_sessions(), file).with_waiters(waiters))
     }
@@ -55,7 +57,8 @@ pub(crate) fn missed(Check { case, flaws, waiters }: &Check) -> Vec<Miss> {
     let mut sound = BTreeMap::new();
     for &flaw in flaws {
         let start = Instant::now();
-        let backend = (flaw.is_about_sessions(), flaw.is_of_the_session_store(), flaw.is_remote());
+        let backend =
+            (flaw.is_about_sessions(), flaw.is_of_the_session_store(), flaw.is_of_an_optional_part(), flaw.is_remote());
         let sound = &*sound.entry(backend).or_insert_with(|| run(flaw, None));
         let named = NAMED.iter().filter(|(name, _)| *name == case.name).flat_map(|(_, named)| *named);
         let words = named.filter(|(other, _)| *other == flaw).map(|(_, words)| *words).next();

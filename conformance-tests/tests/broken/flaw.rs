@@ -49,13 +49,13 @@ flaws! {
     NoteCreationOverwrites, MissingNoteMatchesAny, NotesComparedWithoutCase, NoteReadThenWritten, NotesCutAt4K,
     NoteInThePlaceOfItsLock, NotesBelongToTheirClient, NoteExpiresWithItsLock, RestartLosesNotes, NoteNeverInDoubt,
     NoteSwapIsResent, FailedNoteReadFindsNothing, FailedNoteListIsEmpty, DroppedNoteReadMixesReplies, NotesAreCached,
-    WrittenNotesAreCached,
+    WrittenNotesAreCached, VersionedSwapReadsBack,
     // Purging.
     DeleteIgnoresTheVersion, DeleteRemovesTheNote, DeleteChecksThenRemoves, DeleteAlwaysReportsSuccess,
     DeleteNeedsAnOldRecord, DeleteRemovesNestedKeys, DeleteNeedsAnIdleRecord, UnusedScanReturnsNotes,
     UnusedScanHasNoClock, UnusedScanOnlyIdle, UnusedScanIgnoresItsTime, UnusedTimeOverflows, SameRecordKeepsItsTime,
     UnusedScanIgnoresPrefix, UnusedScanFailsAtGarbage, UnusedScanTakesGarbageForIdle, UnusedScanPagesByOffset,
-    UnusedScanTakesSecondsForMilliseconds,
+    UnusedScanTakesSecondsForMilliseconds, PurgeOfManyIgnoresVersions,
     // Fencing tokens.
     TokenConstant, TokenResetByExpiry, TokenResetByBreak, TokensOnlyCount, TokensInMilliseconds, TokenOfEachClient,
     TokenOfEachMode, TokenOfEachCall, TokenShared, TokenRenewed, TokenInSecondTrip, RangeNotReserved, RangeOfAnySize,
@@ -97,7 +97,7 @@ flaws! {
     // Basic mistakes.
     StaleReads, TryWaits, TryHangs, WaitBlocksBriefly, CallsBlockBriefly, WakesOneWaiter, WakesThreeWaiters,
     TryWaitsBriefly, WithdrawalBlocksBriefly, SwapReturnsTheOldVersion, WithdrawalFreesAnyHolder, QueueSortedAsText,
-    FailedTrySetsTheTtl, WaitNotReported,
+    FailedTrySetsTheTtl, WaitNotReported, DeathIsOnlyDeclared,
     // Passwords and certificates.
     PasswordTold, PasswordInDebug, AnyCertificateWillDo,
     // Sessions.
@@ -105,6 +105,12 @@ flaws! {
     HeldEntryNotWatched, CancelledWaitEndsTheWatch, GrantDetachesTheEntry, EndedWaiterHolds, EndedWaiterFails,
     SessionTtlCapped, ErrorEndsTheWatch, RestartEndsWatches, NoCleanUp, CleanUpOfOtherSessions,
     EndedSessionIsUnexpected, EndLeavesTheSession, RevisionsSortedAsText,
+    // The store with the optional parts.
+    SwapIgnoresTheInbox, PostSetsItsOwnVersion, PostReplacesTheLastOne, PostInserts, SwapLeavesTheInbox,
+    KeepsTheFirstText, ConflictLacksTheInbox, BulkReadLacksTheInbox, SwapAndKeepNotifiesNobody,
+    KeptVersionFromSecondRequest, NoteVersionFromSecondRequest, VersionedSwapReadsThenWrites, NoteVersionsStartOver,
+    ScanDropsSkippedNotes, ScanPrefixIsAPattern, OnlyTheFirstConnectionSeesARestart, PauseEndsEarly,
+    PauseIsNeverAskedFor, FailoverNotCounted, EachRequestIsAFailover,
     // The `SessionStore`.
     WatchStartsAtThePresent, RestoredWatchLosesEvents, HandOverReturnsTheOldRead, HandOverIgnoresItsOwnEntry,
     MoveProvesAHandOver, EndOfBothEntriesProvesAHandOver, DeleteComparesOnlyTheName, DroppedWatchStaysOpen,
@@ -119,7 +125,7 @@ flaws! {
     BatchKeepsTheTime, DeleteInTwoRequests, FailedDeleteIsAConflict, FailedUnusedScanIsEmpty, DeleteHasNoTimeLimit,
     UnusedScanHasNoTimeLimit, RefusalIsASuccess, RefusalIsAConflict, RefusedBatchIsASuccess, RefusedDeleteIsAConflict,
     DatabaseSelectedOnlyOnce, ClockInTheLocalTimeZone, KeysFollowTheLocale, BatchLocksRowsInTheGivenOrder,
-    TableCreatedAfterACheck, TableReplacedAfterACheck,
+    TableCreatedAfterACheck, TableReplacedAfterACheck, SentIsTakenAfterTheReply, BulkReadHasNoClock,
     // The same store, with notifications.
     OnlyTheSharedNotifierWakes, SilentSubscriptionKept, NeverSubscribesAgain, NewSubscriptionWakesNobody,
     WakesBeforeItSubscribesAgain,
@@ -130,7 +136,7 @@ impl Flaw {
     #[rustfmt::skip]
     pub(crate) fn needs_a_queue(self) -> bool {
         use Flaw::*;
-        self.is_of_the_session_store() || self.needs_a_subscription() || matches!(
+        self.is_of_the_session_store() || self.is_of_an_optional_part() || self.needs_a_subscription() || matches!(
             self,
             // The order of the queue.
             Lifo | WritersFirst | ServesItselfFirst | ReadersOvertake | QueueSortedAsText | RefreshMovesToTheEnd
@@ -171,6 +177,11 @@ impl Flaw {
     /// Whether this bug belongs to the store on a TCP server whose clients subscribe to notifications.
     pub(crate) fn needs_a_subscription(self) -> bool {
         self as usize >= Flaw::OnlyTheSharedNotifierWakes as usize
+    }
+
+    /// Whether this bug belongs to the store with the optional parts.
+    pub(crate) fn is_of_an_optional_part(self) -> bool {
+        (Flaw::SwapIgnoresTheInbox as usize..Flaw::WatchStartsAtThePresent as usize).contains(&(self as usize))
     }
 
     /// Whether this bug belongs to the `SessionStore`.

@@ -7,6 +7,7 @@ pub(crate) mod first_causes;
 mod flaw;
 mod lease;
 pub(crate) mod omissions;
+mod optional;
 mod queues;
 mod remote;
 mod session;
@@ -15,6 +16,7 @@ mod without_queue;
 
 pub(crate) use caught::{CAUGHT, CAUGHT_WITHOUT_QUEUE, NAMED};
 pub(crate) use flaw::Flaw;
+pub(crate) use optional::{Optional, Restart};
 pub(crate) use queues::Queues;
 pub(crate) use remote::Remote;
 use remote::WithoutProxy;

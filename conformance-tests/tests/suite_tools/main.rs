@@ -1,7 +1,6 @@
 //! Tests the tools of the suite itself: its proxy, its relay, its reports and its table of cases.
 
 mod gaps;
-mod inboxes;
 mod live;
 mod proxy;
 mod relay;

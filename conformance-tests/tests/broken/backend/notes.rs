@@ -2,7 +2,7 @@
 
 use super::{Backend, Flaw};
 use async_trait::async_trait;
-use dlock_core::backend::{Note, NoteStore, Request};
+use dlock_core::backend::{Note, NoteStore, NoteSwap, Request};
 use dlock_core::{Effect, LockKey, Result};
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, future};
@@ -37,6 +37,9 @@ impl NoteStore for Backend {
             Some(Flaw::NoteExpiresWithItsLock) => !self.inner.inspect(&name).await?.is_held(),
             _ => self.store.has_removed_note(&name),
         };
+        if self.has(Flaw::VersionedSwapReadsBack) {
+            return Ok(found?.map(|note| Note::new(&note.text, &note.text)));
+        }
         if is_gone { Ok(None) } else { found }
     }
 
@@ -74,6 +77,12 @@ impl NoteStore for Backend {
             Err(_) if self.has(Flaw::NoteSwapIsResent) => notes.swap_note(name, expected.as_ref(), text).await,
             swapped => swapped,
         }
+    }
+
+    async fn swap_note_versioned(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<NoteSwap> {
+        let is_written = self.swap_note(name, expected, text).await?;
+        let note = if self.has(Flaw::VersionedSwapReadsBack) { self.read_note(name).await? } else { None };
+        Ok(NoteSwap::new(is_written, note.map(|note| note.version)))
     }
 
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {

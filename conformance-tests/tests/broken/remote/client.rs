@@ -182,7 +182,7 @@ impl Client {
             at: StoreTime(unix_micros),
             granularity: POLLING.granularity,
             unix_micros,
-            sent,
+            sent: if self.has(Flaw::SentIsTakenAfterTheReply) { Clock::system().now() } else { sent },
             received: Clock::system().now(),
         });
         let fields: Vec<_> = fields.map(str::to_owned).collect();
@@ -295,7 +295,8 @@ impl RecordStore for Client {
     async fn read_many(&self, keys: &[LockKey], answer_by: Moment) -> Result<Vec<Result<Snapshot<String>>>> {
         let request: Vec<_> =
             ["get-many".to_owned()].into_iter().chain(keys.iter().map(|key| self.name_of(key))).collect();
-        let reply = self.query(&request, answer_by).await?;
+        let mut reply = self.query(&request, answer_by).await?;
+        reply.reading.take_if(|_| self.has(Flaw::BulkReadHasNoClock));
         let mut rows: Vec<_> = reply.fields.chunks(2).collect();
         if self.has(Flaw::BulkReadMovesMissingRecordsToTheEnd) {
             rows.sort_by_key(|row| row[0].is_empty());

@@ -23,7 +23,8 @@ impl RecordStore for Store {
 
     fn capabilities(&self) -> Capabilities {
         let token_survives = TokenSurvives { restart: true, data_loss: true };
-        Capabilities { token_survives, leases_survive_restart: true, ..Memory::CAPABILITIES }
+        let death_seen_within = self.has(Flaw::DeathIsOnlyDeclared).then_some(Duration::ZERO);
+        Capabilities { token_survives, death_seen_within, leases_survive_restart: true, ..Memory::CAPABILITIES }
     }
 
     fn clock(&self) -> Clock {

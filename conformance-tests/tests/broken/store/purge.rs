@@ -100,4 +100,15 @@ impl Purge for Store {
         }
         Ok(is_deleted || self.has(Flaw::DeleteAlwaysReportsSuccess))
     }
+
+    async fn delete_all(&self, mut records: BoxStream<'_, Result<(LockKey, u64)>>) -> Result<u64> {
+        let mut deleted = 0;
+        while let Some((key, version)) = records.try_next().await? {
+            if self.has(Flaw::PurgeOfManyIgnoresVersions) {
+                self.remove(&key);
+            }
+            deleted += u64::from(self.delete(&key, &version).await?);
+        }
+        Ok(deleted)
+    }
 }

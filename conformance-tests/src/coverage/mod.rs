@@ -4,8 +4,8 @@ use crate::unchecked::{Gap, Reasons};
 use crate::{CaseResult, cases};
 use std::collections::BTreeMap;
 
-/// The methods of the backend traits for which the suite has no case. None of them grants a lock.
-const WITHOUT_CASE: [&str; 2] = ["diagnose", "liveness_fd"];
+/// A backend does not declare whether it has these methods. So they are unchecked even if their cases don't apply.
+const UNDECLARED: [&str; 2] = ["grant_pause", "may_pause_grants"];
 /// The most columns of a line.
 const WIDTH: usize = 120;
 
@@ -32,6 +32,7 @@ pub(crate) fn describe(results: &[CaseResult], ignored: &Ignored) -> String {
         None => Some(Gap::OtherLevel),
     };
     text += &wrapped(&format!("methods not checked: {}", unchecked_methods(gap_of).join(", ")));
+    text += &wrapped(&format!("methods without a case: {}", without_case().join(", ")));
     let count = |wanted: Gap| format!("{} {}", gaps.values().filter(|gap| **gap == wanted).count(), wanted.name());
     let counts = [Gap::NotApplicable, Gap::OtherLevel, Gap::NotChecked].map(count);
     format!("{text}ignored cases: {}\n", counts.join(", "))
@@ -47,13 +48,28 @@ fn wrapped(text: &str) -> String {
 fn unchecked_methods(gap_of: impl Fn(&str) -> Option<Gap>) -> Vec<&'static str> {
     let mut methods: BTreeMap<&str, Vec<Option<Gap>>> = BTreeMap::new();
     for case in cases() {
-        // The cell has each method between backticks.
-        let names = case.calls().split('`').skip(1).step_by(2);
-        for method in names.filter(|name| !name.starts_with("Harness::")) {
+        for method in names_in(case.calls()).filter(|name| !name.starts_with("Harness::")) {
             methods.entry(method).or_default().push(gap_of(case.name));
         }
     }
     // The first case of a method has the fewest requirements.
-    methods.retain(|_, gaps| !gaps.contains(&None) && gaps.first() != Some(&Some(Gap::NotApplicable)));
-    methods.into_keys().chain(WITHOUT_CASE).collect()
+    methods.retain(|method, gaps| {
+        let is_lacking = gaps.first() == Some(&Some(Gap::NotApplicable)) && !UNDECLARED.contains(method);
+        !gaps.contains(&None) && !is_lacking
+    });
+    methods.into_keys().collect()
 }
+
+/// Returns the names between backticks.
+fn names_in(text: &str) -> impl Iterator<Item = &str> {
+    text.split('`').skip(1).step_by(2)
+}
+
+/// Returns the methods for which the suite has no case, from the list at the end of `cases.md`.
+fn without_case() -> Vec<&'static str> {
+    let list = include_str!("../cases.md").split("## Methods without a case").skip(1).flat_map(str::lines);
+    list.filter_map(|line| line.strip_prefix("- ")?.split_once(": ")).flat_map(|(names, _)| names_in(names)).collect()
+}
+
+#[cfg(test)]
+mod tests;
