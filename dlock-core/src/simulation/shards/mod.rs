@@ -146,10 +146,6 @@ impl Run {
         let tolerated_block = ttl.max(max_hold.unwrap_or_default());
         let short_for = &mut Duration::default();
         let mut recovery = expiry + ttl + MOVE * 3;
-        // Work that reaches its `max_hold` has failed, and the failures of an earlier fault may still count.
-        if max_hold.is_some() && matches!(fault, Fault::ShortBlock | Fault::LongBlock | Fault::Pause) {
-            recovery += LONGEST_ABSENCE;
-        }
         match fault {
             Fault::Crash { keeps_name: true } => {
                 self.restart(true);
@@ -228,6 +224,11 @@ impl Run {
                     recovery = MOVE;
                 }
             }
+        }
+        // Work that reaches its `max_hold` has failed, and the failures of an earlier fault may still count. The shares
+        // can be even during the replica's absence from these shards, but would not stay so with a joiner.
+        if max_hold.is_some() && matches!(fault, Fault::ShortBlock | Fault::LongBlock | Fault::Pause) {
+            self.fleet.pass(LONGEST_ABSENCE + MOVE);
         }
         self.expect_even(recovery);
         self.fleet.pass(MOVE * 2);
