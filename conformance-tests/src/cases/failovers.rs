@@ -117,9 +117,12 @@ async fn every_client_pauses_until_a_lost_lease_has_ended(context: CaseContext) 
         failovers = count_of(store);
     }
     context.harness.restart().await.expect("the harness restarts the server");
-    let clients = [trying, waiting, context.client().await];
-    let verdicts =
-        join_all(rivals.iter().zip(&clients).map(|(rival, client)| rival.judge(&context, client, ttl))).await;
+    // A new client may sleep through the pause while it connects, so the others don't wait for it.
+    let verdicts = rivals.iter().zip([Some(trying), Some(waiting), None]).map(async |(rival, client)| match client {
+        Some(client) => rival.judge(&context, &client, ttl).await,
+        None => rival.judge(&context, &context.client().await, ttl).await,
+    });
+    let verdicts = join_all(verdicts).await;
     let mut has_paused = verdicts.iter().any(|verdict| verdict.was_paused);
     for (rival, verdict) in rivals.iter().zip(verdicts) {
         let cause = if verdict.was_paused { "its pause was too short" } else { "only other calls were paused" };
