@@ -17,8 +17,8 @@ use scan::{Found, Kind, Scan};
 use std::collections::HashSet;
 use std::sync::Arc;
 
-/// The number of locks or notes that a listing reads at the same time, so that their calls share a request.
-pub(crate) const READ_AT_ONCE: usize = 100;
+/// The number of locks or notes that a listing reads at the same time, so that they share a round trip.
+pub(crate) const READ_AT_ONCE: usize = 200;
 
 pub(crate) async fn inspect(connection: &Connection, key: &LockKey) -> Result<LockInfo> {
     let reply = connection.call(Call::without_id(key, Operation::Inspect), Moment::MAX).await?;
