@@ -5,6 +5,8 @@ use crate::probe::{self, probe};
 use crate::refusal;
 use dlock_core::backend::Host;
 use dlock_core::{Clock, Config, Error, Result, StoreUrl};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -164,7 +166,11 @@ impl Settings {
         } else {
             patience_with_only_server(timeout, self.op_timeout)
         };
-        let client = connector.with_connection_timeout(silence).connect(hosts).await;
+        let connector = connector.with_connection_timeout(silence);
+        // The driver's timers keep their wakers until its thread next wakes up, which may take hours. A task's waker
+        // would keep the descriptors of its runtime open meanwhile. The wakers of this set don't.
+        let mut attempt = FuturesUnordered::from_iter([connector.connect(hosts)]);
+        let client = attempt.select_next_some().await;
         self.has_failed.store(client.is_err(), Ordering::Relaxed);
         client
     }
