@@ -158,8 +158,11 @@ fn other_stores_leak_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let mut leaks = leaks_of("local", &format!("local:{}/locks.db", folder.path().display()), &[]);
     for store in Store::each().filter(|store| !["redis", "etcd", "zk", "dynamo", "postgres"].contains(&store.name)) {
-        let (server, url) = store.start();
-        leaks.extend(leaks_of(store.name, &url, &[server.port()]));
+        let (_server, url) = store.start();
+        // The port in the URL may be another one than the fixture's, as for Kubernetes.
+        let after_host = url.split_once("127.0.0.1:").unwrap().1;
+        let port = after_host.split(|digit: char| !digit.is_ascii_digit()).next().unwrap();
+        leaks.extend(leaks_of(store.name, &url, &[port.parse().unwrap()]));
     }
     assert!(leaks.is_empty(), "{leaks:#?}");
 }
