@@ -203,7 +203,6 @@ impl Run {
                 self.bad.is_sink_down.store(true, Ordering::Relaxed);
                 self.keep_shares(time, short_for);
                 self.bad.is_sink_down.store(false, Ordering::Relaxed);
-                recovery += LONGEST_ABSENCE;
             }
             Fault::SinkOutage => {
                 self.all().for_each(|replica| replica.is_sink_down.store(true, Ordering::Relaxed));
@@ -225,9 +224,10 @@ impl Run {
                 }
             }
         }
-        // Work that reaches its `max_hold` has failed, and the failures of an earlier fault may still count. The shares
-        // can be even during the replica's absence from these shards, but would not stay so with a joiner.
-        if max_hold.is_some() && matches!(fault, Fault::ShortBlock | Fault::LongBlock | Fault::Pause) {
+        // Work that reaches its `max_hold` has failed too. The shares can be even while the replica keeps away from the
+        // shards that have failed on it, but would not stay so with a joiner.
+        let is_stalled = matches!(fault, Fault::ShortBlock | Fault::LongBlock | Fault::Pause);
+        if matches!(fault, Fault::BrokenSink) || (is_stalled && max_hold.is_some()) {
             self.fleet.pass(LONGEST_ABSENCE + MOVE);
         }
         self.expect_even(recovery);
