@@ -141,7 +141,7 @@ async fn a_call_after_a_pause_does_not_wait_for_a_greeting() {
 }
 
 #[tokio::test]
-async fn connecting_takes_two_round_trips_one_for_the_pause_of_a_new_server_and_one_for_the_check_of_a_move() {
+async fn connecting_takes_two_round_trips_and_one_for_the_pause_of_a_new_server() {
     let server = RedisServer::start();
     let relay = MeteredRelay::new(Duration::from_millis(100));
     let url = relay.url(&server.url(), server.port());
@@ -149,7 +149,7 @@ async fn connecting_takes_two_round_trips_one_for_the_pause_of_a_new_server_and_
     eventually("the checks travel together", async || {
         let before = relay.round_trips();
         connect(&url).await;
-        relay.round_trips() - before == 4
+        relay.round_trips() - before == 3
     })
     .await;
 }
