@@ -66,11 +66,13 @@ impl Start {
 
     /// Takes in a read of the members' lock.
     pub(super) fn observe(&mut self, holders: &[HolderInfo], now: Moment, ttl: Duration) {
+        // Silence counts from the second read. The write of this replica's mark comes in between, and may apply a
+        // renewal that a dead predecessor has posted.
+        self.suspects.retain_mut(|suspect| suspect.stays_silent(holders));
         let (began, earlier) = self.first_read.get_or_insert_with(|| {
             self.suspects = suspects(holders, &self.name);
             (now, holders.iter().map(|holder| holder.id.clone()).collect())
         });
-        self.suspects.retain_mut(|suspect| suspect.stays_silent(holders));
         let has_namesake = self.suspects.iter().any(|suspect| suspect.is_namesake);
         let is_later_start = |holder: &HolderInfo| match Label::of(holder) {
             Some((id, Label::Start { .. })) => id != self.id && !earlier.contains(&holder.id),
