@@ -8,8 +8,8 @@ use crate::case::declare;
 use crate::context::{CaseContext, Client, OrFail, now};
 use crate::proxy::Action;
 use crate::unchecked::does_not_apply;
-use dlock_core::LockKey;
 use dlock_core::backend::{Note, NoteSwap};
+use dlock_core::{Effect, LockKey};
 use futures_util::future::join_all;
 use std::time::Duration;
 
@@ -48,8 +48,14 @@ async fn concurrent_swaps_return_their_own_versions(context: CaseContext) {
         for round in (0..MOST_ROUNDS).take_while(|round| *round < FEWEST_ROUNDS || now() < end) {
             let expected = read(client, &name).await;
             let text = format!("round {round}, writer {index}");
-            let swapped = notes_of(client).swap_note_versioned(&name, expected.as_ref(), &text);
-            versions.extend(version_of(swapped.or_fail("swap_note_versioned").await));
+            let swapped = async {
+                match notes_of(client).swap_note_versioned(&name, expected.as_ref(), &text).await {
+                    // A store may be unable to confirm a write that another client has already replaced.
+                    Err(error) if error.is_retryable() && error.effect() == Effect::Unknown => Ok(None),
+                    swapped => swapped.map(version_of),
+                }
+            };
+            versions.extend(swapped.or_fail("swap_note_versioned").await);
         }
         versions
     });
