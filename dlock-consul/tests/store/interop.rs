@@ -72,12 +72,15 @@ async fn consul_lock_and_dlock_see_each_other() {
     let info = locks.inspect("a/b").await.unwrap();
     assert_eq!((info.holders[0].label.as_ref(), info.holders[0].token), (None, None));
     assert!(locks.lock("a/b").try_acquire().await.unwrap().is_none());
-    let waiting = [tokio::spawn(locks.lock("a/b").acquire()), tokio::spawn(other.lock("a/b").acquire())];
+    // Either client may be first in the queue, so each releases the lock by itself.
+    let waiting = [&locks, &other].map(|client| {
+        let acquired = client.lock("a/b").acquire();
+        tokio::spawn(async { acquired.await.unwrap().release().await })
+    });
     wait_until("dlock waits", LONG, || server.keys(FOLDER).len() == 3);
     tokio::task::spawn_blocking(|| foreign.end()).await.unwrap();
     for next in waiting {
-        let guard = tokio::time::timeout(LONG, next).await.unwrap().unwrap().unwrap();
-        guard.release().await.unwrap();
+        tokio::time::timeout(LONG, next).await.unwrap().unwrap().unwrap();
     }
     // An operator can break the lock of another program.
     let foreign = Foreign::lock(&server, folder.path());

@@ -187,12 +187,13 @@ async fn a_pooler_that_resembles_a_direct_connection_keeps_its_sessions_as_they_
         guard.release().await.unwrap();
         waiting.await.unwrap().unwrap().release().await.unwrap();
         locks.lock("k").acquire().await.unwrap().release().await.unwrap();
-        locks.close().await.unwrap();
 
+        // This comes before `close`, which cuts off a statement in flight. The pooler then replaces the session.
         let state = "SELECT concat_ws(' ', current_setting('plan_cache_mode'), current_setting('enable_seqscan'), \
                      (SELECT name FROM pg_prepared_statements WHERE name = 'own'), pg_advisory_unlock_shared(7))";
         let state = sqlx::raw_sql(state).fetch_one(&application).await.unwrap();
         assert_eq!(sqlx::Row::get::<String, _>(&state, 0), "auto on own t", "{settings}");
+        locks.close().await.unwrap();
     }
 }
 
