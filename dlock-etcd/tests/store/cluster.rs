@@ -29,7 +29,6 @@ async fn acquire(members: &[EtcdServer], key: &str) -> LockGuard {
 
 /// Before 3.4.31 and 3.5.13, such a leader keeps renewing leases after the others have replaced it.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full: starts a cluster, and waits for a session to expire"]
 async fn leader_whose_disk_stalls_gives_no_second_holder() {
     let members = start();
     let stranded = acquire(&members[..1], "stranded").await;

@@ -55,7 +55,6 @@ async fn crash_of_the_holders_only_server_gives_no_second_holder() {
 
 /// The followers' connections are reset, while the leader meets only silence until its `syncLimit` has passed.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full: starts an ensemble, and waits for a session to expire"]
 async fn leader_that_is_cut_off_with_its_client_gives_no_second_holder() {
     let links = [(); 3].map(|()| {
         let port = free_port();
