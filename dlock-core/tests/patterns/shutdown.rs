@@ -148,12 +148,16 @@ fn blocking_leaders_and_jobs_share_one_op_timeout() {
         std::thread::sleep(SECOND / 100);
     }
     memory.set_available(false);
-    let began = std::time::Instant::now();
-    jobs.iter().for_each(|job| job.stop().unwrap());
-    terms.into_iter().for_each(|term| drop(term.resign().unwrap_err()));
+    // Returns how many of the calls take a whole `op_timeout`.
+    let count_slow = |calls: &mut dyn Iterator<Item = ()>| {
+        let mut last = std::time::Instant::now();
+        calls.filter(|()| std::mem::replace(&mut last, std::time::Instant::now()).elapsed() >= op_timeout).count()
+    };
+    let slow_stops = count_slow(&mut jobs.iter().map(|job| job.stop().unwrap()));
+    let slow_resignations = count_slow(&mut terms.into_iter().map(|term| drop(term.resign().unwrap_err())));
     let _ = locks.close();
-    // If either kind of call waited for itself, the shutdown would take twice this time.
-    assert!(began.elapsed() < 16 * op_timeout, "{:?}", began.elapsed());
+    // If either kind of call waited for itself, each of them would be slow. A busy machine delays only some.
+    assert!(slow_stops.max(slow_resignations) < KEYS / 4, "{slow_stops} and {slow_resignations}");
     memory.set_available(true);
 }
 
