@@ -47,6 +47,7 @@ const OF_CODE: &[Check] = &[
 /// These checks take minutes. The last one starts Redis and PostgreSQL.
 const OF_FULL: &[Check] = &[
     ("rustdoc", check_rustdoc),
+    ("each package alone", || published()?.iter().try_for_each(|package| check_alone(&package.name))),
     ("other platforms", || run(Command::new("rustup").args(["target", "add", MACOS, WINDOWS]).current_dir(root()))),
     ("each feature alone, on macOS", check_features),
     ("Windows", check_windows),
@@ -64,11 +65,19 @@ pub(crate) fn text() -> TaskResult {
     run_all(OF_TEXT)
 }
 
-/// Runs clippy on the workspace. It builds in a folder of its own, so that it blocks no other cargo command.
+/// Runs clippy on the workspace, and checks core alone. It builds in a folder of its own, so that it blocks no other
+/// cargo command.
 pub(crate) fn lint() -> TaskResult {
     let folder = target_folder()?.join("lints");
     let mut clippy = cargo(&["clippy", "--quiet", "--keep-going", "--workspace", "--all-targets", "--all-features"]);
-    run(clippy.args(["--", "-D", "warnings"]).env("CARGO_TARGET_DIR", &folder))
+    run(clippy.args(["--", "-D", "warnings"]).env("CARGO_TARGET_DIR", &folder))?;
+    check_alone("dlock-core")
+}
+
+/// Checks that a package and its tests compile without the features that the rest of the workspace turns on.
+fn check_alone(package: &str) -> TaskResult {
+    let mut check = cargo(&["check", "--quiet", "--all-targets", "--package", package]);
+    run(check.env("CARGO_TARGET_DIR", target_folder()?.join("lints")))
 }
 
 /// Runs rustdoc on the workspace, and checks its pages.
