@@ -3,7 +3,7 @@
 use dlock_fixtures::{
     Cost, MeteredRelay, PATIENT, Store, TestServer, free_port, http, needed, wait_until, with_parameters,
 };
-use dlocks::{JobOutcome, LockGuard, Locks};
+use dlocks::{JobOutcome, LockGuard, Locks, SpawnedShards};
 use futures_util::future::{join_all, try_join_all};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use std::process::{Child, Command, Stdio};
@@ -23,12 +23,19 @@ pub(crate) const LOADS: &[Load] = &[
     ("async-all", 10, all),
     ("async-permits", 1, permits),
     ("async-spawn", 5, spawn),
-    ("async-run", 1, run),
+    ("async-run", 10, run),
+    ("async-forget", 10, forget),
+    ("async-shards", 8, first_replica),
+    ("async-joiner", 8, second_replica),
     ("blocking-list", 10, list),
     ("blocking-close", 100, close),
     ("python-any", 2, |world, size| world.python(size - 1, &format!("assert locks.any(keys({size})).acquire()"))),
     ("python-list", 10, |world, size| world.python(size, &format!("assert len(list(locks.list('k/'))) == {size}"))),
+    ("python-run", 10, python_run),
+    ("python-shards", 8, python_replica),
     ("command-run", 1, run_command),
+    ("command-once", 10, run_once),
+    ("command-history", 10, history),
     ("command-ls", 10, ls),
     ("command-shards", 8, shards),
     ("command-jobs", 2, jobs),
@@ -75,6 +82,25 @@ impl World {
     fn hold(&self, count: usize) -> Vec<LockGuard> {
         let locks = self.client(&self.near);
         self.each(count, |key| locks.lock(key).acquire())
+    }
+
+    /// Another client runs the job `k` for this many ids.
+    fn succeed(&self, count: usize) {
+        let locks = self.client(&self.near);
+        keys(count).for_each(|id| self.runtime.block_on(run_for(&locks, &id)));
+    }
+
+    /// Few renewals should fall into a measurement. ZooKeeper's servers have a limit of their own.
+    fn with_long_ttl(&self, url: &str) -> String {
+        with_parameters(url, if self.store.name == "zk" { "" } else { "ttl=1h" })
+    }
+
+    /// Returns when the new replica has its share.
+    fn join(&self, locks: &Locks, name: &str, shards: usize, share: usize) -> SpawnedShards {
+        let _runtime = self.runtime.enter();
+        let replica = locks.shards("k", shards).spawn(name, |_, held| held.resigning());
+        wait_until("the replica has its share", LIMIT, || replica.owned().len() == share);
+        replica
     }
 
     fn each<T, F: Future<Output = dlocks::Result<T>>>(&self, count: usize, call: impl Fn(String) -> F) -> Vec<T> {
@@ -152,15 +178,59 @@ fn spawn(world: &World, size: usize) -> Cost {
     })
 }
 
-/// A run that follows this many others. They also open the connections, and prepare the statements.
+async fn run_for(locks: &Locks, id: &str) {
+    let outcome = locks.job("k").once_for(id).run(async |_| dlocks::Result::<()>::Ok(())).await.unwrap();
+    assert!(matches!(outcome, JobOutcome::Ran(())));
+}
+
+/// A run that follows this many others.
 fn run(world: &World, size: usize) -> Cost {
+    world.succeed(size - 1);
     let locks = world.client(&world.far);
-    let run = async |id| {
-        let outcome = locks.job("k").once_for(id).run(async |_| dlocks::Result::<()>::Ok(())).await.unwrap();
-        assert!(matches!(outcome, JobOutcome::Ran(())));
-    };
-    keys(size).for_each(|id| world.runtime.block_on(run(id)));
-    world.measure(run("last".to_owned()))
+    // This run opens the connections, and prepares the statements.
+    world.runtime.block_on(run_for(&locks, "first"));
+    world.measure(run_for(&locks, "last"))
+}
+
+/// Forgets all ids of a job.
+fn forget(world: &World, size: usize) -> Cost {
+    world.succeed(size);
+    let job = world.client(&world.far).job("k");
+    world.measure(async { job.forget().await.unwrap() })
+}
+
+fn python_run(world: &World, size: usize) -> Cost {
+    world.succeed(size);
+    world.python(0, "assert isinstance(locks.job('k', once_for='last').run(lambda held: None), dlocks.Ran)")
+}
+
+fn run_once(world: &World, size: usize) -> Cost {
+    world.succeed(size);
+    world.command(&["run", "k", "--once-for", "last", "--", "echo"], 1)
+}
+
+fn history(world: &World, size: usize) -> Cost {
+    world.succeed(size);
+    world.command(&["jobs", "--json"], 1)
+}
+
+/// Takes all shards, and resigns.
+fn first_replica(world: &World, size: usize) -> Cost {
+    let locks = world.client(&world.with_long_ttl(&world.far));
+    world.relay.measure(|| world.runtime.block_on(world.join(&locks, "a", size, size).resign()).unwrap())
+}
+
+/// Gets half of the shards from the first replica.
+fn second_replica(world: &World, size: usize) -> Cost {
+    let [first, second] = [(); 2].map(|()| world.client(&world.with_long_ttl(&world.far)));
+    let _first = world.join(&first, "a", size, size);
+    let mut replica = None;
+    world.relay.measure(|| replica = Some(world.join(&second, "b", size, size / 2)))
+}
+
+fn python_replica(world: &World, size: usize) -> Cost {
+    let spawn = format!("locks.shards('k', {size}).spawn('a', lambda shard, held: held.resigning())");
+    world.python(0, &format!("with {spawn} as replica:\n  while len(replica.owned) < {size}: replica.changed(1)"))
 }
 
 fn list(world: &World, size: usize) -> Cost {
@@ -170,9 +240,7 @@ fn list(world: &World, size: usize) -> Cost {
 }
 
 fn close(world: &World, size: usize) -> Cost {
-    // No renewal should fall into the measurement. ZooKeeper's servers have a limit of their own.
-    let url = with_parameters(&world.far, if world.store.name == "zk" { "" } else { "ttl=1h" });
-    let locks = dlocks::blocking::connect(&url).unwrap();
+    let locks = dlocks::blocking::connect(&world.with_long_ttl(&world.far)).unwrap();
     let keys: Vec<_> = keys(size).collect();
     let _guards: Vec<_> = keys.chunks(1_000).map(|keys| locks.all(keys).acquire().unwrap()).collect();
     world.relay.measure(|| locks.close().unwrap())
@@ -193,11 +261,7 @@ fn ls(world: &World, size: usize) -> Cost {
 }
 
 fn shards(world: &World, size: usize) -> Cost {
-    // Few renewals should compete with the listing. ZooKeeper's servers have a limit of their own.
-    let locks = world.client(&with_parameters(&world.near, if world.store.name == "zk" { "" } else { "ttl=1h" }));
-    let _runtime = world.runtime.enter();
-    let replica = locks.shards("k", size).spawn("a", |_, held| held.resigning());
-    wait_until("all shards have an owner", LIMIT, || replica.owned().len() == size);
+    let _replica = world.join(&world.client(&world.with_long_ttl(&world.near)), "a", size, size);
     world.command(&["shards", "k"], 2)
 }
 
