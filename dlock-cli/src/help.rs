@@ -130,7 +130,8 @@ Exit status:
   70     a check failed, commands deadlocked, or an unexpected error occurred
   75     others hold the lock (`run` returns --skip-code instead)
   76     the lock or the ticket was lost, or the work reached a time limit
-  77     the job has no --attempts left, or a job with --once-for is paused
+  77     the job has no --attempts left or waits for `dlock retry`, or a job
+         with --once-for is paused
   78     the store is not set up: its URL, credentials, permissions or table
   126    CMD can't be executed
   127    CMD was not found";

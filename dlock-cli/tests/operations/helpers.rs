@@ -193,12 +193,13 @@ fn signal_after_the_success_of_the_command_never_repeats_an_id() {
     let cases = [
         (NO_WORK, "--once-for 1", "succeeded", 0, "already done"),
         (NO_WORK, "--once-per 3650d", "succeeded", 0, "already done"),
+        ("./work &", "--linger 1m --once-for 1", "succeeded", 0, "already done"),
         ("./work &", "--once-for 1", "failed", 77, "may have done its work"),
         ("./work &", "--once-per 3650d", "cancelled", 0, "second run"),
     ];
     for is_to_group in [false, true] {
         let stores = cases.map(|(rest, ..)| with_job(TEE, rest));
-        let options = cases.map(|(_, option, ..)| format!("--verbose --linger 1m {option}"));
+        let options = cases.map(|(_, option, ..)| format!("--verbose {option}"));
         let started: Vec<_> = stores.iter().zip(options).map(|(store, options)| run(store, 600, &options)).collect();
         for (store, run) in stores.iter().zip(&started) {
             wait_until("dlock waits", SOON, || read(store, "messages").contains("left running"));

@@ -143,7 +143,8 @@ impl Hold<'_> {
         } else {
             Leftovers::Finished
         };
-        let interrupted = match (signals.was_told_to_end(), self.has_command_succeeded, self.has_work) {
+        let has_work = self.has_work && self.plan.linger.expects_work();
+        let interrupted = match (signals.was_told_to_end(), self.has_command_succeeded, has_work) {
             (false, ..) => None,
             (true, false, _) => Some(Interrupted::Command),
             (true, true, true) => Some(Interrupted::Work),
