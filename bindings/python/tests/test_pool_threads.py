@@ -178,6 +178,50 @@ def test_leader_that_is_cut_short_keeps_its_lock_only_for_a_thread(
     asyncio.run(main())
 
 
+@pytest.mark.parametrize("has_thread", [True, False])
+def test_leader_whose_loop_has_stopped_keeps_its_lock_only_for_a_thread(memory: dlocks.Locks, has_thread: bool) -> None:
+    work = Work()
+    has_begun = asyncio.Event()
+
+    async def lead(_: object) -> None:
+        has_begun.set()
+        await (asyncio.to_thread(work) if has_thread else asyncio.sleep(TTL))
+
+    async def start() -> dlocks.Candidate:
+        candidate = memory.election("k", ttl=TTL).spawn("here", lead)
+        await (work.begun() if has_thread else has_begun.wait())
+        return candidate
+
+    with asyncio.Runner() as runner:
+        runner.run(start()).resign(within=0.05)
+        assert memory.inspect("k").is_held == has_thread
+        work.may_end.set()
+        eventually(lambda: not memory.inspect("k").is_held)
+
+
+def test_slow_cleanup_of_a_leader_that_is_cut_short_keeps_no_lock(memory: dlocks.Locks) -> None:
+    async def main() -> None:
+        has_begun = asyncio.Event()
+        may_end = asyncio.Event()
+
+        async def lead(_: object) -> None:
+            try:
+                has_begun.set()
+                await asyncio.sleep(TTL)
+            finally:
+                await may_end.wait()
+
+        candidate = memory.election("k", ttl=TTL).spawn("here", lead)
+        await has_begun.wait()
+        await candidate.resign_async(within=0.05)
+        try:
+            await until(lambda: not memory.inspect("k").is_held)
+        finally:
+            may_end.set()
+
+    asyncio.run(main())
+
+
 @pytest.mark.full
 def test_exit_frees_the_lock_of_a_leader_whose_loop_has_stopped(locks: dlocks.Locks, python: Start) -> None:
     process = python(f"""

@@ -10,12 +10,16 @@ from ._native import Call, Slot
 from ._pools import PoolCalls
 from ._waiting import asyncio_dispatcher, wait, wait_async
 
+# By this many seconds after its cancellation, a block has also cancelled its calls that wait for a thread.
+_CANCELLED_WITHIN = 0.1
+
 
 class _LossWatch:
     """Cancels the current task when its lock is lost, as `asyncio.timeout` does when its time is up."""
 
-    def __init__(self, slot: Slot, task: asyncio.Task[object]) -> None:
+    def __init__(self, slot: Slot, task: asyncio.Task[object], pool_calls: PoolCalls) -> None:
         self._slot = slot
+        self._pool_calls = pool_calls
         self._task = task
         self._earlier_cancellations = task.cancelling()
         self._has_ended = False
@@ -25,7 +29,7 @@ class _LossWatch:
         self._dispatcher = asyncio_dispatcher()
         self._dispatcher.callbacks[id(self._lost)] = self._poll
         # The loop polls only while the task is suspended, so a cancellation always arrives inside the block.
-        self._first_poll = task.get_loop().call_soon(self._poll)
+        self._next_step = task.get_loop().call_soon(self._poll)
         self._on_close = self._dispatcher.when_closed(self._end_stranded_task)
 
     def _end_stranded_task(self, _: object) -> None:
@@ -41,11 +45,20 @@ class _LossWatch:
         if not self._has_ended and self._lost.poll(self._dispatcher.bell, id(self._lost)):
             self._has_ended = True
             self._has_cancelled = self._slot.is_filled() and self._task.cancel()
+            self._next_step = self._task.get_loop().call_later(_CANCELLED_WITHIN, self.keep_run_only_for_threads)
+
+    def is_loop_running(self) -> bool:
+        return self._task.get_loop().is_running()
+
+    def keep_run_only_for_threads(self) -> None:
+        """Lets the lock of a leader, a shard or a spawned job end before its block does."""
+        self._pool_calls.keep_lock()
+        self._slot.keep_run(False)
 
     def stop(self, error: BaseException | None) -> None:
         """Raises `LeaseLost` if the loss alone has cancelled the block."""
         self._on_close = None
-        self._first_poll.cancel()
+        self._next_step.cancel()
         self._dispatcher.callbacks.pop(id(self._lost), None)
         self._lost.cancel()
         is_only_cause = self._has_cancelled and self._task.uncancel() <= self._earlier_cancellations
@@ -67,9 +80,14 @@ class Block:
     def begin_async(self) -> None:
         task = asyncio.current_task()
         if task and self.slot.is_filled():
-            self._watch = weakref.ref(_LossWatch(self.slot, task))
             self._pool_calls = PoolCalls(self.slot.held())
+            self._watch = weakref.ref(_LossWatch(self.slot, task, self._pool_calls))
             self.slot.keep_run(True)
+
+    def stop_keeping_run_if_stranded(self) -> None:
+        """A loop that has stopped won't end its block, so a shutdown must not wait for that end."""
+        if self._watch and (watch := self._watch()) and not watch.is_loop_running():
+            watch.keep_run_only_for_threads()
 
     def leave(self, error: BaseException | None) -> None:
         try:

@@ -12,7 +12,7 @@ from pathlib import PurePath
 from typing import NamedTuple, Self
 
 from . import _log, _native
-from ._context import spare_blocks_at_exit, stop_keeping_runs_at_exit
+from ._context import spare_blocks_at_exit, stop_keeping_runs_at_exit, stop_keeping_stranded_runs
 from ._deadlock import Key
 from ._errors import Closed, Error, Unsupported
 from ._threads import has_other_threads
@@ -67,6 +67,7 @@ class Connection:
 
     def close(self, *, spares_guards: bool = False) -> None:
         if client := self.clients.pop(os.getpid(), None):
+            stop_keeping_stranded_runs()
             wait(client.close([], [], RESIGN_WITHIN) if spares_guards else self._closing(client))
 
     async def close_async(self) -> None:

@@ -78,6 +78,12 @@ def stop_keeping_runs_at_exit() -> None:
         block.slot.keep_run(False)
 
 
+def stop_keeping_stranded_runs() -> None:
+    """Call this before a blocking shutdown."""
+    for block in _open.copy():
+        block.stop_keeping_run_if_stranded()
+
+
 def _entered_by_hand(context: object) -> Block:
     """Returns the caller's latest block, or else the only block. A block that a stack will end comes last."""
     caller = _deadlock.caller()

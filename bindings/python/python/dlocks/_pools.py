@@ -34,9 +34,16 @@ class PoolCalls:
 
     def end(self, error: BaseException | None) -> None:
         """Call this before the release."""
+        try:
+            if error is not None:
+                self.keep_lock()
+        finally:
+            self._held = None
+
+    def keep_lock(self) -> None:
+        """Keeps the lock for the calls that are running now."""
         held = self._held
-        self._held = None
-        if held and error is not None and _POOL_MODULE in sys.modules and not is_exiting():
+        if held and _POOL_MODULE in sys.modules and not is_exiting():
             for item in _running_items():
                 future = item.get("future")
                 is_own = any(self in context.get(_blocks, ()) for context in _contexts_of(item))

@@ -19,7 +19,7 @@ from typing import Any, TypeAlias
 
 from . import _body, _deadlock, _django, _exit, _threads
 from ._block import Block, looks_successful
-from ._context import Context
+from ._context import Context, stop_keeping_stranded_runs
 from ._errors import Closed, Deadlock, Error, LeaseLost, LostCause
 from ._held import Held
 from ._hung import HungThreads
@@ -311,6 +311,7 @@ class Worker:
             self._runs.ask_to_stop()
         else:
             self._check_blocking_wait()
+            stop_keeping_stranded_runs()
             wait(self._runs.stop(leaders_limit))
 
     async def stop_async(self, leaders_limit: timedelta = RESIGN_WITHIN) -> None:
