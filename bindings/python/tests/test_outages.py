@@ -122,7 +122,7 @@ def test_call_that_begins_in_an_outage_fails_or_outlasts_it(server: Server, pool
 @pytest.mark.parametrize("seconds", [5, pytest.param(15, marks=pytest.mark.full)])
 def test_celery_task_of_the_manual_outlasts_an_outage(server: Server, pool: ThreadPoolExecutor, seconds: int) -> None:
     done: list[str] = []
-    manual = {"__name__": "manual", "locks": server.connect(), "print": done.append}
+    manual = {"__name__": "manual", "locks": server.connect("&outage=2s"), "print": done.append}
     exec(example("@app.task"), manual)
     server.kill()
     task = pool.submit(manual["send_invoices"].apply)
