@@ -16,7 +16,7 @@ impl Held {
 
     /// Whether this leader's work should finish its batch and return: see
     /// [`Candidate::resign_within`](crate::Candidate::resign_within). The lock is still held meanwhile. Always
-    /// `false` for other locks.
+    /// `false` for other locks. Once the work has failed, it is also `true` for the handles that the work has left.
     ///
     /// This does not report a lost lock. A loop in a separate thread or task is not dropped with the work, so it must
     /// also call [`check`](Self::check).
@@ -71,6 +71,14 @@ impl Held {
 
     pub(crate) fn set_stopping(&self, requested: CancellationToken) {
         locked(&self.0.purpose).stopping = Some(Stop { requested, ..Stop::default() });
+    }
+
+    /// Call this when the work has failed. A task of that work may keep its handle, and so the lock, only to wait for
+    /// the request to stop.
+    pub(crate) fn stop_loose_work(&self) {
+        if self.0.hold.work.has_loans() {
+            self.stop().requested.cancel();
+        }
     }
 
     pub(crate) fn has_seen_stop(&self) -> bool {

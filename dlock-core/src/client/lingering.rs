@@ -69,7 +69,7 @@ impl LooseWork {
         locked(&self.0).loans.iter().find(|loan| !loan.is_empty()).cloned()
     }
 
-    pub(super) fn has_loans(&self) -> bool {
+    pub(crate) fn has_loans(&self) -> bool {
         self.open_loan().is_some()
     }
 

@@ -350,7 +350,7 @@ impl Runner {
         let clock = self.job.locks.clock();
         let overdue_at = call.next_span().map_or(Moment::MAX, |next| call.moment_at(next.end));
         let held = guard.held();
-        held.set_stopping(self.control.stop.clone());
+        held.set_stopping(self.control.stop.child_token());
         if held.is_valid() {
             guard.start();
         }

@@ -240,10 +240,13 @@ impl Control {
         self.report.send_replace(State::Working(held.clone()));
         let watched = held.clone();
         let may_be_dropped = work.may_be_dropped || !held.is_valid();
-        let lost = async move { if may_be_dropped { watched.lost().await } else { pending().await } };
+        let lost = async { if may_be_dropped { watched.lost().await } else { pending().await } };
         let running = until_lost(lost, &mut work.call, held, |end| !matches!(end, End::Succeeded));
         let ended = self.abort.run_until_cancelled(running.instrument(span)).await;
         self.report.send_replace(State::Waiting);
+        if matches!(ended, Some(Ok(Ok(End::Failed { .. }) | Err(_)))) {
+            watched.stop_loose_work();
+        }
         match ended {
             Some(Ok(Ok(End::Succeeded))) => Ended::Returned,
             Some(Ok(Ok(End::Failed { log, detail }))) => Ended::Failed { log, detail },

@@ -117,7 +117,7 @@ impl Election {
         while let Some(term) = control.unless_stopped(self.campaign_with(address.to_owned(), retried)).await {
             let term = term?;
             let began = clock.now();
-            term.set_resigning(control.stop.clone());
+            term.set_resigning(control.stop.child_token());
             let span = spans::term(&term);
             let ended = control.work(work, term.held(), span.clone()).await;
             spans::end_work(span, &term, matches!(ended, Ended::Failed { .. } | Ended::Panicked));

@@ -229,6 +229,20 @@ async fn lock_of_a_failed_body_is_released_with_the_last_handle() {
 }
 
 #[tokio::test]
+async fn task_that_awaits_the_stop_does_not_keep_the_lock_of_its_failed_work() {
+    let failures = [End::Error, End::Panic].map(|end| cases(&[ONLY_ASYNC, &["spawned job"]], end));
+    for (form, end) in failures.concat() {
+        let (_, memory) = manual();
+        let locks = client(&memory);
+        let body = Body::new(end, true);
+        let _task = run(form, &locks, &body).await;
+        let held = body.take_handle();
+        tokio::spawn(async move { held.stopping().await });
+        expect_free(&memory, form).await;
+    }
+}
+
+#[tokio::test]
 async fn lock_of_a_failed_blocking_body_is_released_with_the_last_handle() {
     for (form, end) in [cases(&[FALLIBLE], End::Error), cases(&[FALLIBLE, PLAIN], End::Panic)].concat() {
         let (_, memory) = manual();
