@@ -290,6 +290,16 @@ fn request_goes_on_while_the_task_that_caused_it_blocks_the_worker() {
     assert!(happens_while_the_worker_is_blocked(job, |(memory, _)| !memory.is_empty()));
 }
 
+#[tokio::test]
+async fn success_of_a_job_after_close_reports_the_lost_lock() {
+    let locks = builder(&Memory::new()).own_thread(true).build().unwrap();
+    let dlock_core::JobOutcome::Ran(guard) = locks.job("a").begin().await.unwrap() else { panic!("the job is new") };
+    locks.close().await.unwrap();
+    // The client's thread ends meanwhile.
+    tokio::time::sleep(SECOND / 5).await;
+    assert_eq!(guard.succeed().await.unwrap_err().kind(), ErrorKind::LeaseLost);
+}
+
 #[test]
 fn busy_runtime_is_not_called_parked() {
     let backend = FakeBackend::new().on(Step::ACQUISITION, |_| async {
