@@ -16,7 +16,11 @@ const OF_GIT: [&str; 2] = ["credential-cache--daemon", "fsmonitor--daemon"];
 const FEEDERS: [&str; 4] = ["cat", "sleep", "tail", "yes"];
 
 /// These programs only pass their input on. Any other reader of a daemon's pipe may be the command's foreground work.
-const RELAYS: [&str; 7] = ["cat", "logger", "nc", "ncat", "socat", "ssh", "tee"];
+const RELAYS: [&str; 3] = ["cat", "logger", "tee"];
+
+/// These programs may be a daemon's proxy. But in `./dump | ssh db import`, they work, even if `./dump` has left its
+/// output to a daemon.
+const PROXIES: [&str; 4] = ["nc", "ncat", "socat", "ssh"];
 
 /// How far the job's command has got.
 #[derive(Clone, Copy, Debug)]
@@ -50,7 +54,8 @@ pub(super) fn find(members: &[&Process], daemons: &[&Process], command: Command)
         rest.retain(|member| {
             let is_helper = helpers.contains(&member.process.pid)
                 || member.process.parent_id().is_some_and(|parent| helpers.contains(&parent))
-                || (may_relay(member.process) && pipes.connect_to_daemon(member));
+                || (may_relay(member.process) && pipes.connect_to_daemon(member))
+                || pipes.is_proxy(member);
             if is_helper {
                 helpers.insert(member.process.pid);
                 pipes.logs.extend(member.outputs().cloned());
@@ -147,6 +152,13 @@ impl Pipes {
             private.extend(daemons.iter().flat_map(|daemon| descriptors(daemon.pid)).filter(|end| !is_shared(end)));
         }
         Self { logs, private }
+    }
+
+    /// A daemon talks to its proxy through further descriptors.
+    fn is_proxy(&self, member: &Streams<'_>) -> bool {
+        let reads =
+            |ends: &[Descriptor]| member.input.iter().any(|input| ends.iter().any(|end| input.is_piped_to(end)));
+        PROXIES.contains(&member.process.name.as_str()) && reads(&self.private) && !reads(&self.logs)
     }
 
     fn connect_to_daemon(&self, member: &Streams<'_>) -> bool {

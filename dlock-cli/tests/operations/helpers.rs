@@ -145,6 +145,7 @@ fn foreground_work_that_reads_from_a_daemon_ends_with_the_lock() {
         ("break", format!("{{ setsid -f ./daemon; }} | {reader}")),
         ("signal", format!("setsid -w ./daemon | {reader}")),
         ("break", format!("exec > >(tee copy); setsid -w ./daemon | {reader}")),
+        ("break", format!("ln -s /bin/bash ssh; {{ setsid -f ./daemon; }} | ./ssh -c '{reader}'")),
     ];
     let stores = cases.each_ref().map(|(_, rest)| with_job("echo >log", &format!("{rest}\necho after")));
     let started = stores.each_ref().map(|store| run(store, 600, "--ttl 15s"));
