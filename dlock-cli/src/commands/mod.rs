@@ -42,7 +42,8 @@ pub(crate) async fn run(mut cli: Cli) -> Result<ExitCode, Failure> {
     if let Command::Run(args) = &cli.command
         && cli.store.context.tries_once
     {
-        cli.store.context.ttl_of_attempt = args.ttl;
+        // The lock's own check refuses a wrong TTL, which is no fault of the store's settings.
+        cli.store.context.ttl_of_attempt = args.ttl.filter(|ttl| dlocks::Ttl::new(*ttl).is_ok());
     }
     cli.store.context.wait_until = limit.filter(|limit| !limit.is_zero()).map(|limit| Clock::system().now() + limit);
     let store = cli.store.clone();

@@ -58,6 +58,7 @@ fn wrong_keys_and_options_are_refused() {
         (&["a\nb"], &["control character"]),
         (&["--ttl", "0s", "k"], &["TTL of 0s", "10ms"]),
         (&["--ttl", "48h", "k"], &["TTL of 2days"]),
+        (&["--try", "--ttl", "48h", "k"], &["TTL of 2days"]),
         (&["--ttl", "soon", "k"], &["30s"]),
         (&["--permits", "0", "k"], &["0 permits"]),
         (&["--permits", "2", "--shared", "k"], &["cannot be used with"]),
