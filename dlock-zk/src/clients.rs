@@ -9,6 +9,8 @@ use zookeeper_client::{Client, Error as Zk, SessionState, StateWatcher};
 
 /// Beside a session for locks, the spare session stays for this long after its last use.
 const IDLE: Duration = Duration::from_secs(2);
+/// It stays for this long after a silent server has delayed a session, because that could happen to each new one.
+const AFTER_DELAY: Duration = Duration::from_secs(600);
 
 const LOOK_FOR_ROOM_EVERY: Duration = Duration::from_millis(10);
 const TRY_FOR_ROOM_EVERY: Duration = Duration::from_millis(100);
@@ -137,9 +139,9 @@ impl Clients {
     pub(crate) async fn close_idle_spares(clients: Weak<Self>, session: Weak<Client>) {
         loop {
             Clock::system().sleep(IDLE / 2).await;
-            match clients.upgrade() {
-                Some(clients) if session.strong_count() > 0 => drop(clients.take_spare_if_idle_for(IDLE)),
-                _ => return,
+            let Some(clients) = clients.upgrade().filter(|_| session.strong_count() > 0) else { return };
+            if !clients.settings.was_delayed_within(AFTER_DELAY) {
+                drop(clients.take_spare_if_idle_for(IDLE));
             }
         }
     }

@@ -3,11 +3,12 @@
 use crate::error::from_zk;
 use crate::probe::{self, probe};
 use crate::refusal;
-use dlock_core::backend::Host;
-use dlock_core::{Clock, Config, Error, Result, StoreUrl};
+use dlock_core::backend::{Host, locked};
+use dlock_core::{Clock, Config, Error, Moment, Result, StoreUrl};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use std::ops::RangeInclusive;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use zookeeper_client::{Acls, Client, Connector, CreateMode, CreateOptions};
@@ -31,6 +32,8 @@ pub(crate) struct Settings {
     hosts: String,
     /// Whether the last attempt to connect has failed.
     has_failed: AtomicBool,
+    /// When a silent server last delayed a new session.
+    delayed_at: Mutex<Option<Moment>>,
     /// The path of the folder that contains all locks, without a trailing slash.
     pub(crate) root: String,
     pub(crate) op_timeout: Duration,
@@ -91,6 +94,7 @@ impl Settings {
             servers: url.hosts().to_vec(),
             hosts: hosts.join(","),
             has_failed: AtomicBool::new(false),
+            delayed_at: Mutex::default(),
             root: root(url.path())?,
             op_timeout,
             acls,
@@ -114,8 +118,16 @@ impl Settings {
         tokio::select! {
             biased;
             connected = Box::pin(self.connect_to(&self.hosts, timeout)) => connected,
-            Some(client) = Box::pin(self.connect_past_silent_servers(timeout)) => Ok(client),
+            Some(client) = Box::pin(self.connect_past_silent_servers(timeout)) => {
+                *locked(&self.delayed_at) = Some(Clock::system().now());
+                Ok(client)
+            }
         }
+    }
+
+    /// Whether a silent server has delayed a new session within this time.
+    pub(crate) fn was_delayed_within(&self, time: Duration) -> bool {
+        locked(&self.delayed_at).is_some_and(|at| Clock::system().now() < at + time)
     }
 
     /// The driver tries the servers in a random order, and its patience with one of them fits only once into

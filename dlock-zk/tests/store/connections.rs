@@ -115,3 +115,22 @@ async fn client_without_locks_opens_only_one_connection() {
     locks.job("report").history().await.unwrap();
     assert_eq!(relay.connections(), 1);
 }
+
+/// In a third of the rounds, the driver tries the silent host first.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: waits for idle sessions to end"]
+async fn client_keeps_its_second_session_once_a_silent_server_has_delayed_it() {
+    let server = start();
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("zk://{},{1},{1}", silent.local_addr().unwrap(), server.address());
+    let locks = connect(&url, "").await.unwrap();
+    let _guard = locks.lock("k").acquire().await.unwrap();
+    for _ in 0..40 {
+        locks.job("j").history().await.unwrap();
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        if connections(&server) == 2 {
+            return;
+        }
+    }
+    panic!("each call opens a session");
+}
