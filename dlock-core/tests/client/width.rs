@@ -115,6 +115,18 @@ async fn listing_checks_the_running_jobs_together() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn forget_clears_the_pages_of_old_ids_together() {
+    let (memory, distant) = store();
+    let other = client(&memory);
+    for id in keys(300) {
+        assert!(runs(&other, "a", &id).await);
+    }
+    let (had_runs, traffic) = distant.measure(distant.client().job("a").forget()).await;
+    assert!(had_runs.unwrap() && runs(&other, "a", "k/0").await);
+    assert!(traffic.round_trips <= 12 && traffic.most_in_flight <= WINDOW, "{traffic:?}");
+}
+
 fn registry(stores: [&Distant; 2]) -> (Registry, [StoreUrl; 2]) {
     let driver = |schemes, store: &Distant| {
         let store = store.clone();

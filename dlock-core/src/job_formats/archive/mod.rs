@@ -25,8 +25,8 @@ use page::Entry;
 /// A name leaves this much room for the kind and the digits of a page.
 const MAX_DIGITS: usize = 20;
 const PAGES_BELOW: u64 = 4;
-/// A walk through all pages works on this many at once.
-const VISITED_AT_ONCE: usize = 16;
+/// A walk through all pages works on this many at once. The client's limiter paces their requests.
+const VISITED_AT_ONCE: usize = 256;
 
 /// The requests that an archive needs. Each has a time limit.
 #[async_trait]
