@@ -196,7 +196,34 @@ def test_leader_whose_loop_has_stopped_keeps_its_lock_only_for_a_thread(memory: 
         runner.run(start()).resign(within=0.05)
         assert memory.inspect("k").is_held == has_thread
         work.may_end.set()
-        eventually(lambda: not memory.inspect("k").is_held)
+    eventually(lambda: not memory.inspect("k").is_held)
+
+
+def test_leader_whose_loop_pauses_still_keeps_its_lock_after_another_has_resigned(memory: dlocks.Locks) -> None:
+    work = Work()
+    has_begun = asyncio.Event()
+    may_go_on = asyncio.Event()
+
+    async def lead(_: object) -> None:
+        has_begun.set()
+        await may_go_on.wait()
+        await asyncio.to_thread(work)
+
+    async def start() -> dlocks.Candidate:
+        candidate = memory.election("k", ttl=TTL).spawn("here", lead)
+        await has_begun.wait()
+        return candidate
+
+    async def cut_short(candidate: dlocks.Candidate) -> None:
+        may_go_on.set()
+        await work.begun()
+        await candidate.resign_async(within=0.05)
+        await work.expect_lock_until_end(memory)
+
+    with asyncio.Runner() as runner:
+        candidate = runner.run(start())
+        memory.election("other").spawn("here", lambda held: held.resigning()).resign()
+        runner.run(cut_short(candidate))
 
 
 def test_slow_cleanup_of_a_leader_that_is_cut_short_keeps_no_lock(memory: dlocks.Locks) -> None:

@@ -51,9 +51,9 @@ class _LossWatch:
         return self._task.get_loop().is_running()
 
     def keep_run_only_for_threads(self) -> None:
-        """Lets the lock of a leader, a shard or a spawned job end before its block does."""
-        self._pool_calls.keep_lock()
-        self._slot.keep_run(False)
+        """Lets the lock of a leader, a shard or a spawned job end before its block does, unless a thread works."""
+        if not self._pool_calls.running():
+            self._slot.keep_run(False)
 
     def stop(self, error: BaseException | None) -> None:
         """Raises `LeaseLost` if the loss alone has cancelled the block."""

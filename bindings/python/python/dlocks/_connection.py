@@ -12,12 +12,12 @@ from pathlib import PurePath
 from typing import NamedTuple, Self
 
 from . import _log, _native
-from ._context import spare_blocks_at_exit, stop_keeping_runs_at_exit, stop_keeping_stranded_runs
+from ._context import spare_blocks_at_exit, stop_keeping_runs_at_exit
 from ._deadlock import Key
 from ._errors import Closed, Error, Unsupported
 from ._threads import has_other_threads
 from ._waiting import begin_exit, end_daemon_thread_at_exit, wait, wait_async
-from ._worker import RESIGN_WITHIN, finish_at_exit
+from ._worker import RESIGN_WITHIN, finish_at_exit, stop_keeping_stranded_runs
 
 
 class Connection:
@@ -67,7 +67,7 @@ class Connection:
 
     def close(self, *, spares_guards: bool = False) -> None:
         if client := self.clients.pop(os.getpid(), None):
-            stop_keeping_stranded_runs()
+            stop_keeping_stranded_runs(lambda run: run.key == self.key(run.key.name))
             wait(client.close([], [], RESIGN_WITHIN) if spares_guards else self._closing(client))
 
     async def close_async(self) -> None:

@@ -78,10 +78,9 @@ def stop_keeping_runs_at_exit() -> None:
         block.slot.keep_run(False)
 
 
-def stop_keeping_stranded_runs() -> None:
-    """Call this before a blocking shutdown."""
-    for block in _open.copy():
-        block.stop_keeping_run_if_stranded()
+def open_blocks() -> list[tuple[Block, object]]:
+    """Returns each open block with its context manager."""
+    return [(block, entry.context) for block, entry in _open.copy().items()]
 
 
 def _entered_by_hand(context: object) -> Block:

@@ -34,21 +34,23 @@ class PoolCalls:
 
     def end(self, error: BaseException | None) -> None:
         """Call this before the release."""
-        try:
-            if error is not None:
-                self.keep_lock()
-        finally:
-            self._held = None
-
-    def keep_lock(self) -> None:
-        """Keeps the lock for the calls that are running now."""
         held = self._held
-        if held and _POOL_MODULE in sys.modules and not is_exiting():
-            for item in _running_items():
-                future = item.get("future")
-                is_own = any(self in context.get(_blocks, ()) for context in _contexts_of(item))
-                if is_own and isinstance(future, Future) and not future.done():
-                    future.add_done_callback(held.lend().end)
+        self._held = None
+        if held and error is not None:
+            for future in self.running():
+                future.add_done_callback(held.lend().end)
+
+    def running(self) -> list[Future[object]]:
+        """The calls that a thread is working on now."""
+        if _POOL_MODULE not in sys.modules or is_exiting():
+            return []
+        return [
+            future
+            for item in _running_items()
+            if isinstance(future := item.get("future"), Future)
+            and not future.done()
+            and any(self in context.get(_blocks, ()) for context in _contexts_of(item))
+        ]
 
 
 def _running_items() -> list[dict[str, object]]:

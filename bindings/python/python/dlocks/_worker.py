@@ -19,7 +19,7 @@ from typing import Any, TypeAlias
 
 from . import _body, _deadlock, _django, _exit, _threads
 from ._block import Block, looks_successful
-from ._context import Context, stop_keeping_stranded_runs
+from ._context import Context, open_blocks
 from ._errors import Closed, Deadlock, Error, LeaseLost, LostCause
 from ._held import Held
 from ._hung import HungThreads
@@ -69,6 +69,13 @@ class Run(Context[Held | None]):
 
     def _target(self, slot: Slot, result: Json) -> Held | None:
         return Held(slot.held()) if slot.is_filled() else None
+
+
+def stop_keeping_stranded_runs(is_ending: Callable[[Run], bool]) -> None:
+    """Call this before a blocking shutdown of these runs."""
+    for block, context in open_blocks():
+        if isinstance(context, Run) and is_ending(context):
+            block.stop_keeping_run_if_stranded()
 
 
 def check(work: Work, *, takes_shard: bool = False) -> None:
@@ -311,7 +318,7 @@ class Worker:
             self._runs.ask_to_stop()
         else:
             self._check_blocking_wait()
-            stop_keeping_stranded_runs()
+            stop_keeping_stranded_runs(lambda run: run.runs is self._runs)
             wait(self._runs.stop(leaders_limit))
 
     async def stop_async(self, leaders_limit: timedelta = RESIGN_WITHIN) -> None:
