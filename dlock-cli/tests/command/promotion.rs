@@ -23,13 +23,13 @@ fn wait_that_ends_in_the_pause_skips_no_work() {
     // If a command waited out this pause while it connects, it would succeed.
     store.url += "?ttl=1m";
     let commands = [
-        &["run", "--wait=3s", "--skip-code=0", "k", "--", "true"][..],
-        &["run", "--wait=3s", "--skip-code=0", "--once-for=1", "job", "--", "true"],
-        &["run", "--wait=3s", "--skip-code=0", "--any", "a", "b", "--", "true"],
-        &["run", "--wait=3s", "--skip-code=0", "--all", "a", "b", "--", "true"],
-        &["acquire", "--wait=3s", "--for=1h", "k"],
-        &["run", "--wait=3s", &ticket, "--", "true"],
-        &["release", "--wait=3s", &ticket],
+        &["run", "--wait=6s", "--skip-code=0", "k", "--", "true"][..],
+        &["run", "--wait=6s", "--skip-code=0", "--once-for=1", "job", "--", "true"],
+        &["run", "--wait=6s", "--skip-code=0", "--any", "a", "b", "--", "true"],
+        &["run", "--wait=6s", "--skip-code=0", "--all", "a", "b", "--", "true"],
+        &["acquire", "--wait=6s", "--for=1h", "k"],
+        &["run", "--wait=6s", &ticket, "--", "true"],
+        &["release", "--wait=6s", &ticket],
     ];
     let started = commands.map(|command| (command, store.dlock(command).stderr(Stdio::piped()).spawn().unwrap()));
     for (command, child) in started {

@@ -108,9 +108,12 @@ async fn pause_lasts_two_seconds_from_its_first_client_and_ends_without_it() {
     let check = async |server: RedisServer| {
         let url = format!("{}?lazy=true&{HASTY}", server.url());
         let begun = Instant::now();
+        let mut number = 0;
         eventually("a client gets the lock", async || {
+            // A call whose time ends just after the pause may leave a grant behind, so each client has its own key.
+            number += 1;
             let locks = connect(&url).await;
-            let acquired = locks.lock("k").try_acquire().await.map(Option::unwrap);
+            let acquired = locks.lock(format!("k{number}")).try_acquire().await.map(Option::unwrap);
             acquired.inspect_err(|error| assert_eq!(error.kind(), ErrorKind::Unavailable)).is_ok()
         })
         .await;
@@ -162,11 +165,13 @@ async fn wait_that_ends_in_the_pause_names_it_instead_of_a_holder() {
     let locks = connect(&address.url(&server.url())).await;
     let mut operator = raw(&server);
     let begun = Instant::now();
-    let queued = tokio::spawn(locks.lock("k").wait_at_most(Duration::from_millis(1_900)).acquire());
+    let queued = tokio::spawn(locks.lock("k").wait_at_most(Duration::from_secs(4)).acquire());
     eventually("the client waits", async || !holder.inspect("k").await.unwrap().waiters.unwrap().is_empty()).await;
+    // The wait then ends in the middle of the pause.
+    tokio::time::sleep(Duration::from_secs(3).saturating_sub(begun.elapsed())).await;
     address.lead_to(successor.port());
     redis::cmd("CLIENT").arg(&["KILL", "USER", "default"]).exec(&mut operator).unwrap();
-    assert!(begun.elapsed() < Duration::from_secs(1), "[delay] the failover took {:?}", begun.elapsed());
+    assert!(begun.elapsed() < Duration::from_millis(3_300), "[delay] the failover came after {:?}", begun.elapsed());
     let new = locks.lock("other").wait_at_most(Duration::from_millis(1_200)).acquire().await;
     for result in [queued.await.unwrap(), new] {
         check_error(&result.unwrap_err(), ErrorKind::Unavailable, "may have just taken over");

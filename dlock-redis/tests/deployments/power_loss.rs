@@ -107,9 +107,13 @@ async fn holder_keeps_a_connection_that_waits_for_a_replica() {
     let guard = locks.lock("k").ttl(LONG).acquire().await.unwrap();
     replica.pause();
     // On a busy machine, any reply can be late.
+    let mut round = 0;
     eventually("a wait of two seconds opens no connection", async || {
+        // The grant of the last round may not be undone yet.
+        round += 1;
+        let other = locks.lock(format!("other/{round}"));
         let before = address.connections();
-        let waits = tokio::time::timeout(Duration::from_millis(2_500), locks.lock("other").try_acquire());
+        let waits = tokio::time::timeout(Duration::from_millis(2_500), other.try_acquire());
         assert!(waits.await.is_err());
         address.connections() == before
     })

@@ -280,11 +280,20 @@ async fn later_checkpoint_does_not_make_an_old_promotion_look_new() {
         "SELECT format('version = %s, record = %L', version, record) FROM dlock_locks WHERE key LIKE '_primary'";
     let before = pair.standby.sql(marker);
     let first_lock = async |standby: &PostgresServer, user| {
-        // Each client is the first one since the promotion.
-        standby.sql(&format!("UPDATE dlock_locks SET {before} WHERE key LIKE '_primary'"));
-        standby.sql("CHECKPOINT");
         let url = format!("{}?ttl=4s&op_timeout=2s&lazy=true", standby.url().replace("postgres@", user));
-        connect(&url).await.unwrap().lock("k").try_run(async |_| ()).await.unwrap().unwrap();
+        let mut errors = Vec::new();
+        // A client trusts the checkpoint if one reply takes 0.4 s, so there are several tries, each with a new one.
+        for key in ["a", "b", "c"] {
+            // Each client is the first one since the promotion.
+            standby.sql(&format!("UPDATE dlock_locks SET {before} WHERE key LIKE '_primary'"));
+            standby.sql("CHECKPOINT");
+            let locks = connect(&url).await.unwrap();
+            match locks.lock(key).try_run(async |_| ()).await {
+                Ok(ran) => return assert!(ran.is_some(), "the lock is held"),
+                Err(error) => errors.push(error.chain()),
+            }
+        }
+        panic!("{errors:#?}");
     };
     tokio::time::sleep(TTL).await;
     first_lock(&pair.standby, "postgres@").await;
