@@ -1,6 +1,6 @@
 //! [`Clients`]: the settings for new sessions, and one session that has no locks.
 
-use crate::config::Settings;
+use crate::config::{Settings, TRY_FOR_ROOM_EVERY};
 use dlock_core::{Clock, Moment, Result};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -13,7 +13,6 @@ const IDLE: Duration = Duration::from_secs(2);
 const AFTER_DELAY: Duration = Duration::from_secs(600);
 
 const LOOK_FOR_ROOM_EVERY: Duration = Duration::from_millis(10);
-const TRY_FOR_ROOM_EVERY: Duration = Duration::from_millis(100);
 
 pub(crate) struct Clients {
     pub(crate) settings: Settings,

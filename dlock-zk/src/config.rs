@@ -4,7 +4,7 @@ use crate::error::from_zk;
 use crate::probe::{self, probe};
 use crate::refusal;
 use dlock_core::backend::{Host, locked};
-use dlock_core::{Clock, Config, Error, Moment, Result, StoreUrl};
+use dlock_core::{Clock, Config, Error, Moment, Result, StoreUrl, Ttl};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use std::ops::RangeInclusive;
@@ -24,6 +24,8 @@ const COPIES_OF_ONLY_HOST: usize = 20;
 /// A shorter session gains little from the copies, and has no time for their price: the more often the driver tries,
 /// the more likely it meets the moment in which a starting server accepts a connection, and never answers.
 const SHORTEST_TTL_WITH_COPIES: Duration = Duration::from_secs(20);
+/// How often a client tries a server that seems to be at its `maxClientCnxns`.
+pub(crate) const TRY_FOR_ROOM_EVERY: Duration = Duration::from_millis(100);
 
 pub(crate) struct Settings {
     connector: Connector,
@@ -122,6 +124,21 @@ impl Settings {
                 *locked(&self.delayed_at) = Some(Clock::system().now());
                 Ok(client)
             }
+        }
+    }
+
+    /// Opens a client's first session. A server at its `maxClientCnxns` hangs up, but may have room before `last_try`,
+    /// because other clients have two sessions for a moment when they start.
+    pub(crate) async fn connect_first(&self, last_try: Moment) -> Result<Client, zookeeper_client::Error> {
+        let clock = Clock::system();
+        loop {
+            // The server caps this TTL at its maximum session timeout.
+            let connected = self.connect(Ttl::MAX_DURATION).await;
+            let is_refused = matches!(connected, Err(zookeeper_client::Error::NoHosts));
+            if !is_refused || clock.now() >= last_try || !probe::is_any_listening(&self.servers).await {
+                return connected;
+            }
+            clock.sleep(TRY_FOR_ROOM_EVERY).await;
         }
     }
 

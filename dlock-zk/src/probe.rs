@@ -15,6 +15,16 @@ pub(crate) const LIMIT: Duration = Duration::from_millis(500);
 /// Returns the state of each host, or `None` if the host is silent. A host that refuses or hangs up, as a port with TLS
 /// does, is not silent, but its text has no state.
 pub(crate) async fn probe(hosts: &[Host]) -> Vec<Option<String>> {
+    ask_all(hosts).await.into_iter().map(|answer| answer.map(Result::unwrap_or_default)).collect()
+}
+
+/// Whether any host accepts connections, even if it hangs up at once.
+pub(crate) async fn is_any_listening(hosts: &[Host]) -> bool {
+    let has_hung_up = |kind| matches!(kind, io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe);
+    ask_all(hosts).await.into_iter().flatten().any(|answer| answer.err().is_none_or(|error| has_hung_up(error.kind())))
+}
+
+async fn ask_all(hosts: &[Host]) -> Vec<Option<io::Result<String>>> {
     let clock = &Clock::system();
     let answer_by = clock.now() + LIMIT;
     let ask = |host: &Host| {
@@ -25,7 +35,7 @@ pub(crate) async fn probe(hosts: &[Host]) -> Vec<Option<String>> {
         async move {
             match clock.timeout_at(answer_by, answer).await?.ok()? {
                 Err(error) if matches!(error.kind(), io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock) => None,
-                answer => Some(answer.unwrap_or_default()),
+                answer => Some(answer),
             }
         }
     };

@@ -47,6 +47,19 @@ async fn last_free_connection_is_enough_for_a_lock() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn new_client_outlasts_a_moment_without_a_free_connection() {
+    let server = ZooKeeperServer::start_with("maxClientCnxns=3");
+    let url = server.url();
+    let others = try_join_all([(); 3].map(|()| connect(&url, ""))).await.unwrap();
+    let make_room = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        others[0].close().await
+    };
+    let (locks, ()) = tokio::try_join!(connect(&url, ""), make_room).unwrap();
+    assert!(locks.lock("k").try_acquire().await.unwrap().is_some());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn twenty_five_clients_run_jobs_at_once_and_then_keep_one_connection_each() {
     let server = start();
     let url = server.url();
