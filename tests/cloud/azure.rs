@@ -40,8 +40,7 @@ fn delay_creation(store: &Store, path: &'static str, substatus: u16, has_begun: 
 
 #[test]
 fn init_and_create_wait_for_a_new_container() {
-    let cases = [("/colls/new", 1013), ("/colls/new/docs", 1013), ("/colls/new/docs", 1003)];
-    side_by_side(cases.into_iter().flat_map(|case| [(case, true), (case, false)]), |((path, substatus), is_init)| {
+    let check = |path, substatus, is_init| {
         let store = Store::start(Cloud::Cosmos);
         let url = url_of_new_container(&store);
         delay_creation(&store, path, substatus, false);
@@ -53,7 +52,11 @@ fn init_and_create_wait_for_a_new_container() {
             connect(&format!("{url}&create=true"))
         };
         RUNTIME.block_on(async { locks.unwrap().lock("job").acquire().await.unwrap().release().await.unwrap() });
-    });
+    };
+    // Six emulators that create their containers at the same time would starve each other.
+    for (path, substatus) in [("/colls/new", 1013), ("/colls/new/docs", 1013), ("/colls/new/docs", 1003)] {
+        side_by_side([true, false], |is_init| check(path, substatus, is_init));
+    }
 }
 
 #[test]
