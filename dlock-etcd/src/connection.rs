@@ -185,6 +185,7 @@ impl Connection {
         max_silence: Duration,
         request: impl Future<Output = T>,
     ) -> Option<T> {
+        self.wait_for_successor(max_silence.max(SHORTEST)).await;
         let sent = self.clock.now();
         let mut pending =
             PendingRequest { connection: self, sent, max_silence: max_silence.max(SHORTEST), has_answer: false };
@@ -196,6 +197,17 @@ impl Connection {
         };
         pending.has_answer = true;
         Some(answer)
+    }
+
+    /// Waits a moment if a silent connection is being replaced. Otherwise, a quick retry would use that connection too.
+    async fn wait_for_successor(&self, max_silence: Duration) {
+        let first_given_up = locked(&self.silence).first_given_up;
+        if first_given_up != Moment::MAX && self.clock.now().since(first_given_up) >= max_silence {
+            let mut is_being_replaced = self.is_being_replaced.subscribe();
+            let replaced = async { drop(is_being_replaced.wait_for(|is_being_replaced| !is_being_replaced).await) };
+            // Boxed to keep the futures of all requests small.
+            Box::pin(self.clock.timeout_at(self.clock.now() + max_silence / DOUBT_SHARE, replaced)).await;
+        }
     }
 
     /// Replaces the connection if it has answered nothing for `max_silence` since a request was `sent`. That request
@@ -297,8 +309,8 @@ impl Connection {
             locked(&self.credentials).refused = Some(credentials.clone());
         }
         let handle = connected?;
-        locked(&self.silence).first_given_up = Moment::MAX;
         self.current.send_replace(ClientHandle { created: self.clock.now(), ..handle });
+        locked(&self.silence).first_given_up = Moment::MAX;
         *locked(&self.credentials) = Tried { in_use: credentials, refused: None };
         Ok(())
     }
