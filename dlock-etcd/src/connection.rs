@@ -203,11 +203,15 @@ impl Connection {
     async fn wait_for_successor(&self, max_silence: Duration) {
         let first_given_up = locked(&self.silence).first_given_up;
         if first_given_up != Moment::MAX && self.clock.now().since(first_given_up) >= max_silence {
-            let mut is_being_replaced = self.is_being_replaced.subscribe();
-            let replaced = async { drop(is_being_replaced.wait_for(|is_being_replaced| !is_being_replaced).await) };
+            let limit = self.clock.now() + max_silence / DOUBT_SHARE;
             // Boxed to keep the futures of all requests small.
-            Box::pin(self.clock.timeout_at(self.clock.now() + max_silence / DOUBT_SHARE, replaced)).await;
+            Box::pin(self.clock.timeout_at(limit, self.replacement_ended())).await;
         }
+    }
+
+    /// Resolves when the client is not looking for another connection.
+    async fn replacement_ended(&self) {
+        let _ = self.is_being_replaced.subscribe().wait_for(|is_being_replaced| !is_being_replaced).await;
     }
 
     /// Replaces the connection if it has answered nothing for `max_silence` since a request was `sent`. That request
@@ -216,7 +220,7 @@ impl Connection {
         let is_silent = locked(&self.silence).last_answer < sent && self.current.borrow().created < sent;
         if is_silent && self.clock.now().since(sent) >= max_silence.max(SHORTEST) {
             self.replace(Reason::Unusable);
-            let _ = self.is_being_replaced.subscribe().wait_for(|is_being_replaced| !is_being_replaced).await;
+            self.replacement_ended().await;
         }
     }
 
@@ -253,7 +257,7 @@ impl Connection {
     /// Waits for the end of the search for another member. Returns whether the client has left this one.
     pub(crate) async fn has_left(&self, member: usize) -> bool {
         if self.hosts() > 1 {
-            let _ = self.is_being_replaced.subscribe().wait_for(|is_being_replaced| !is_being_replaced).await;
+            self.replacement_ended().await;
         }
         self.member() != member
     }
