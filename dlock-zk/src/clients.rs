@@ -30,15 +30,19 @@ struct Spare {
     used_at: Moment,
     /// Whether the session has written a note, as the beginning of a job's run does.
     has_written: bool,
+    /// Whether the session still waits for its first request. Each client reads one note before its first lock (rule
+    /// M7), and may begin that read only after the session for locks has begun to open.
+    awaits_use: bool,
 }
 
 impl Spare {
     fn new(client: Client) -> Self {
-        Self { client: Arc::new(client), used_at: Clock::system().now(), has_written: false }
+        Self { client: Arc::new(client), used_at: Clock::system().now(), has_written: false, awaits_use: true }
     }
 
     fn lend(&mut self) -> Arc<Client> {
         self.used_at = Clock::system().now();
+        self.awaits_use = false;
         self.client.clone()
     }
 
@@ -96,9 +100,9 @@ impl Clients {
         Ok(client)
     }
 
-    fn take_spare_if_idle_for(&self, time: Duration) -> Option<Spare> {
+    fn take_spare_if(&self, is_idle: impl Fn(&Spare) -> bool) -> Option<Spare> {
         let may_run_job = |spare: &Spare| spare.has_written && Arc::strong_count(&self.watches) > 1;
-        let is_unneeded = |spare: &mut Spare| spare.is_connected() && spare.is_idle_for(time) && !may_run_job(spare);
+        let is_unneeded = |spare: &mut Spare| spare.is_connected() && is_idle(spare) && !may_run_job(spare);
         self.spare.try_lock().ok()?.take_if(is_unneeded)
     }
 
@@ -106,7 +110,7 @@ impl Clients {
     /// one, is probably at its `maxClientCnxns`, and has room again in a moment.
     pub(crate) async fn connect_for_locks(self: &Arc<Self>, ttl: Duration) -> Result<Client, Zk> {
         let clock = Clock::system();
-        let has_spare = self.spare.try_lock().is_ok_and(|spare| spare.as_ref().is_some_and(Spare::is_connected));
+        let has_spare = self.spare.try_lock().map_or(true, |spare| spare.as_ref().is_some_and(Spare::is_connected));
         let last_try = if has_spare { clock.now() + self.settings.op_timeout / 5 } else { Moment::MIN };
         tokio::spawn(Self::make_room(Arc::downgrade(self)));
         loop {
@@ -115,6 +119,8 @@ impl Clients {
                 connected => return connected,
             }
             clock.sleep(TRY_FOR_ROOM_EVERY).await;
+            // The server is full, so even a session that awaits its first use must go.
+            drop(self.take_spare_if(|spare| spare.is_idle_for(Duration::ZERO)));
         }
     }
 
@@ -126,7 +132,8 @@ impl Clients {
         let is_done = |clients: Arc<Self>| {
             let lacks_spare = || clients.spare.try_lock().is_ok_and(|spare| spare.is_none());
             let is_late = clock.now().since(began) > clients.settings.op_timeout / 2;
-            clients.take_spare_if_idle_for(Duration::ZERO).is_some() || lacks_spare() || is_late
+            let has_served = |spare: &Spare| !spare.awaits_use && spare.is_idle_for(Duration::ZERO);
+            clients.take_spare_if(has_served).is_some() || lacks_spare() || is_late
         };
         while !clients.upgrade().is_none_or(is_done) {
             clock.sleep(LOOK_FOR_ROOM_EVERY).await;
@@ -140,7 +147,7 @@ impl Clients {
             Clock::system().sleep(IDLE / 2).await;
             let Some(clients) = clients.upgrade().filter(|_| session.strong_count() > 0) else { return };
             if !clients.settings.was_delayed_within(AFTER_DELAY) {
-                drop(clients.take_spare_if_idle_for(IDLE));
+                drop(clients.take_spare_if(|spare| spare.is_idle_for(IDLE)));
             }
         }
     }

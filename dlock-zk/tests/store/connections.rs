@@ -38,12 +38,16 @@ async fn forty_clients_that_start_together_each_get_a_lock() {
     }
 }
 
+/// In some rounds, the client begins its read of the refusals only after it has begun to open the session for locks.
 #[tokio::test(flavor = "multi_thread")]
 async fn last_free_connection_is_enough_for_a_lock() {
     let server = ZooKeeperServer::start_with("maxClientCnxns=3");
     let _others = [connect(&server.url(), "").await.unwrap(), connect(&server.url(), "").await.unwrap()];
-    let locks = connect(&server.url(), "").await.unwrap();
-    assert!(locks.lock("k").try_acquire().await.unwrap().is_some());
+    for _ in 0..20 {
+        let locks = connect(&server.url(), "").await.unwrap();
+        assert!(locks.lock("k").try_acquire().await.unwrap().is_some());
+        locks.close().await.unwrap();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
