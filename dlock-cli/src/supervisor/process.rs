@@ -40,6 +40,10 @@ impl Process {
         let (name, rest) = rest.rsplit_once(") ")?;
         let fields: Vec<_> = rest.split(' ').collect();
         let field = |number: usize| fields.get(number - 3).copied();
+        // A process that its parent is just reaping has left its session, so it would pass for a daemon.
+        if field(3)? == "X" || field(6)? == "-1" {
+            return None;
+        }
         Some(Self {
             pid: Pid::from_raw(pid.parse().ok()?)?,
             name: name.to_owned(),
@@ -161,5 +165,15 @@ mod tests {
         assert_eq!((process.parent, process.group, process.session, process.started), (7, 40, 30, 555));
         assert!(process.has_terminal && !process.is_zombie);
         assert!(process.ignores(Signal::INT) && process.ignores(Signal::QUIT) && !process.ignores(Signal::TERM));
+    }
+
+    #[test]
+    fn process_that_is_being_reaped_is_gone() {
+        let rest = "0 -1 4227084 90 0 0 0 0 0 0 0 20 0 0 0 555 0 0 0 0 0 0 0 0 0 0 0 0 0 0 17";
+        let parse = |start| Process::parse(&format!("42 (sleep) {start} {rest}"));
+        assert!(parse("Z 7 40 30").is_some_and(|process| process.is_zombie));
+        for start in ["X 7 40 30", "X 0 -1 -1", "Z 0 -1 -1"] {
+            assert_eq!(parse(start), None, "{start}");
+        }
     }
 }
