@@ -195,11 +195,14 @@ fn launcher_does_not_run_the_command_if_the_supervisor_is_killed_first() {
 fn count(store: &TestStore, processes: usize, rounds: usize) {
     std::fs::write(store.path("sum"), "0").unwrap();
     let script = "n=$(cat $S); echo $((n + 1)) > $S";
+    // On a busy machine, a lease with the default TTL can end before its renewal. ZooKeeper allows only 40 s.
+    let ttl = if store.name == "zk" { "40s" } else { "5m" };
+    let arguments = ["run", "--ttl", ttl, "k", "--", "sh", "-c", script];
     std::thread::scope(|scope| {
         for _ in 0..processes {
             scope.spawn(|| {
                 for _ in 0..rounds {
-                    let run = store.dlock(&["run", "k", "--", "sh", "-c", script]).env("S", store.path("sum")).status();
+                    let run = store.dlock(&arguments).env("S", store.path("sum")).status();
                     assert!(run.unwrap().success());
                 }
             });
