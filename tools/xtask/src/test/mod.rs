@@ -213,13 +213,13 @@ fn test_jobs(built: &Built, options: &Test) -> Vec<Job> {
             alone.command.arg(MANY_LEASES);
             vec![others, alone]
         }
-        // Together, the parts would come close to the time limit. A burst needs a whole core for its default timeouts.
+        // Together, the parts would come close to the time limit. A crowd needs a whole core for its default timeouts.
         "dlocks/patterns" if options.full => {
-            let (mut others, mut shards, mut bursts) = (job(""), job("/shards"), job("/bursts").alone());
-            others.command.args(["--skip=shards::", "--skip=bursts::"]);
+            let (mut others, mut shards, mut crowds) = (job(""), job("/shards"), job("/crowds").alone());
+            others.command.args(["--skip=shards::", "--skip=bursts::", "--skip=standbys::"]);
             shards.command.arg("shards::");
-            bursts.command.arg("bursts::");
-            vec![others, shards, bursts]
+            crowds.command.args(["bursts::", "standbys::", "--test-threads=1"]);
+            vec![others, shards, crowds]
         }
         _ => vec![job("")],
     }
