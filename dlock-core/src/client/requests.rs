@@ -172,6 +172,7 @@ impl LocalQueue {
                 Renewal::Extended
             }
             Err(error) if error.kind() == ErrorKind::LeaseLost => Renewal::Gone,
+            Err(_) if self.store.is_disconnecting() => Renewal::Failed,
             Err(error) => {
                 let error = self.store.explain(error, &self.settings.key);
                 if self.store.count_failure("renewal", &error) {

@@ -2,10 +2,12 @@
 
 use super::{FOR_EVER, REFUSALS, assert_seconds};
 use crate::events;
+use crate::stopwatch::timed;
 use crate::support::SECOND;
+use crate::support::fake_backend::{FakeBackend, Step};
 use crate::support::fake_store::FakeStore;
 use dlock_core::ErrorKind::{Unauthorized, Unavailable};
-use dlock_core::{Error, JobOutcome, LockGuard};
+use dlock_core::{Clock, Error, JobOutcome, LockGuard, Locks};
 use std::time::Duration;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -112,6 +114,25 @@ async fn close_ends_the_later_tries_with_a_warning() {
         let requests = store.requests();
         store.pass(MINUTE).await;
         assert_eq!(store.requests(), requests, "{kind:?}: the tries go on");
+    }
+}
+
+#[tokio::test]
+async fn renewal_that_close_cuts_off_is_no_warning() {
+    for closes in [true, false] {
+        let clock = Clock::manual();
+        let backend = FakeBackend::with_clock(&clock).delay(&[Step::Renew], SECOND / 2);
+        let backend = backend.check(&[Step::Renew], |_| Err(Error::new(Unavailable, "the pool is closed")));
+        let locks = Locks::new(backend).unwrap();
+        let _guard = locks.lock("a").ttl(3 * SECOND).acquire().await.unwrap();
+        events::take();
+        // The first renewal is now in flight.
+        timed(&clock, clock.sleep(SECOND * 5 / 4)).await;
+        if closes {
+            timed(&clock, locks.close()).await.0.unwrap();
+        }
+        timed(&clock, clock.sleep(SECOND / 2)).await;
+        assert_eq!(has_warning("could not renew"), !closes);
     }
 }
 
