@@ -51,6 +51,18 @@ fn archived_ids_do_not_run_again() {
     assert!(sample.runs("import", "--once-for=batch-36"));
 }
 
+/// The first id has failed twice, and the others once.
+#[test]
+fn archived_attempts_still_count() {
+    let sample = Sample::local_jobs("local-archived-attempts");
+    let run = |status, id, command| sample.expect(status, &["run", id, "--attempts=2", "import", "--", command]);
+    run(WAITS_FOR_AN_OPERATOR, "--once-for=batch-1", "true");
+    run(1, "--once-for=batch-2", "false");
+    run(WAITS_FOR_AN_OPERATOR, "--once-for=batch-2", "true");
+    sample.expect(0, &["retry", "import"]);
+    run(0, "--once-for=batch-1", "true");
+}
+
 #[test]
 fn run_whose_background_work_was_ended_waits_for_a_retry() {
     let sample = Sample::local_jobs("local-awaits-retry");

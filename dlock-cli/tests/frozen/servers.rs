@@ -37,7 +37,7 @@ samples! {
     "redis" assert_locks_are_whole: redis_locks;
     "redis" assert_larger_number_of_permits_comes_into_force: redis_mixed_permits;
     "redis" assert_job_is_done: redis_notes;
-    "redis" assert_ticket_is_valid: redis_ticket;
+    "redis" assert_ticket_is_valid: redis_ticket redis_ticket_without_ttl;
     "redis" assert_step_keeps_its_ticket: redis_step;
     "redis" assert_deadlock_is_found: redis_waits;
     "redis" assert_evicted_locks_come_back: redis_copies;
