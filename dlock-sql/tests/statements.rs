@@ -232,15 +232,17 @@ async fn renewals_do_not_grow_the_table_in_mariadb() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full: takes ten seconds, and its counts grow on a busy machine"]
+#[ignore = "full: takes more than ten seconds"]
 async fn crowd_of_scopes_costs_few_more_statements_than_plain_locks() {
     let log = Log::postgres();
     let mut counts = Vec::new();
+    let mut seconds = 0;
     for has_scope in [false, true] {
         // What a client has learned about the store decides how many requests it combines.
         let locks = connect(&format!("{}?create=true", log.server.url())).await.unwrap();
         let hot = locks.lock("hot").wait_at_most(Duration::from_secs(30));
         let before = log.mark();
+        let began = Instant::now();
         // The crowd waits long enough for its searches to begin.
         let first = locks.scope().acquire("hot").await.unwrap();
         let requests: tokio::task::JoinSet<_> = (0..1_000)
@@ -260,10 +262,11 @@ async fn crowd_of_scopes_costs_few_more_statements_than_plain_locks() {
         tokio::time::sleep(Duration::from_secs(3)).await;
         first.release().await.unwrap();
         requests.join_all().await.into_iter().for_each(Result::unwrap);
+        seconds = usize::try_from(began.elapsed().as_secs()).unwrap();
         counts.push(log.since(&before).len());
     }
-    println!("statements of plain locks and of scopes: {counts:?}");
-    // Scopes don't pass a lock among themselves, so each one queues, reads and releases. The searches must add little
-    // to that.
-    assert!(counts[1] <= counts[0] + 2_800, "{counts:?}");
+    println!("statements of plain locks and of scopes: {counts:?}; the scopes took {seconds} s");
+    // Scopes don't pass a lock among themselves, so each one queues, reads and releases. The searches repeat for as
+    // long as the scopes wait. If each scope read for itself, they would add a thousand statements per second.
+    assert!(counts[1] <= counts[0] + 2_000 + 50 * seconds, "{counts:?} in {seconds} s");
 }
