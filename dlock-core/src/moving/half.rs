@@ -113,6 +113,8 @@ impl Half {
                     schedule.next(deadline.at(), clock.now())
                 }
                 Err(error) if error.kind() == ErrorKind::LeaseLost => return deadline.mark_gone(clock.now()),
+                // Nobody needs the lease any more, and `close` may have cut the request off.
+                Err(_) if (&mut stop).now_or_never().is_some() => return,
                 Err(error) => {
                     if self.side.outage_log.count_failure("renewal", &error, clock.now()) {
                         tracing::warn!(key = %key, error = %error.chain(), "could not renew the lock; trying again");

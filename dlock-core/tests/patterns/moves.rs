@@ -1,9 +1,14 @@
-//! What a move does with notes.
+//! What a move does with notes, outdated URLs and renewals.
 
 use crate::jobs::runs;
+use crate::support::SECOND;
+use crate::support::fake_backend::{FakeBackend, Step};
+use crate::{events, with_time};
 use dlock_core::backend::Driver;
 use dlock_core::memory::Memory;
-use dlock_core::{Config, ErrorKind, Locks, Registry, StoreMove, StoreUrl};
+use dlock_core::{Clock, Config, Error, ErrorKind, LockBackend, Locks, Registry, StoreMove, StoreUrl};
+use std::future::ready;
+use std::sync::Arc;
 
 async fn connect(url: &StoreUrl) -> Locks {
     Registry::new().connect_with(&Config::new(url.clone())).await.unwrap()
@@ -157,5 +162,32 @@ async fn move_back_admits_the_first_url_again() {
     assert!(is_refused(&there.new_url().to_string()).await);
     for url in ["memory:first".to_owned(), back.both().to_string(), back.new_url().to_string()] {
         assert!(!is_refused(&url).await, "{url}");
+    }
+}
+
+fn driver(scheme: &'static [&'static str], backend: FakeBackend) -> Driver {
+    let backend: Arc<dyn LockBackend> = Arc::new(backend);
+    Driver::new(scheme[0], scheme, &[], move |_| Box::pin(ready(Ok(backend.clone()))))
+}
+
+#[tokio::test(start_paused = true)]
+async fn renewal_that_close_cuts_off_is_no_warning_beside_a_store_with_sessions() {
+    for closes in [true, false] {
+        let clock = Clock::manual();
+        let old = FakeBackend::with_clock(&clock).with_session();
+        let new = FakeBackend::with_clock(&clock).delay(&[Step::Renew], SECOND / 2);
+        let new = new.check(&[Step::Renew], |_| Err(Error::new(ErrorKind::Unavailable, "the pool is closed")));
+        let registry = Registry::new().with(driver(&["old"], old)).with(driver(&["new"], new));
+        let plan = StoreMove::prepare(&registry, &"old:".parse().unwrap(), &"new:".parse().unwrap()).await.unwrap();
+        let locks = registry.connect_with(&Config::new(plan.both().clone())).await.unwrap();
+        let _guard = locks.lock("a").ttl(3 * SECOND).acquire().await.unwrap();
+        events::take();
+        // The first renewal is now in flight.
+        with_time(&clock, clock.sleep(SECOND * 5 / 4)).await;
+        if closes {
+            with_time(&clock, locks.close()).await.unwrap();
+        }
+        with_time(&clock, clock.sleep(SECOND / 2)).await;
+        assert_eq!(events::warnings().iter().any(|warning| warning.contains("could not renew")), !closes);
     }
 }

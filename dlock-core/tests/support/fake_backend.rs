@@ -6,7 +6,7 @@
 use super::{NAME, SECRET};
 use async_trait::async_trait;
 use dlock_core::backend::{
-    Attempt, Capabilities, Deadline, Lease, LockBackend, Note, NoteStore, Parked, Release, Request,
+    Attempt, Capabilities, Deadline, Lease, Lifetime, LockBackend, Note, NoteStore, Parked, Release, Request,
 };
 use dlock_core::memory::Memory;
 use dlock_core::{Clock, FencingToken, HolderId, LockInfo, LockKey, Moment, Result};
@@ -119,6 +119,7 @@ impl Script {
 
 pub(crate) struct FakeBackend {
     pub(crate) memory: Memory,
+    lifetime: Lifetime,
     script: Arc<Script>,
 }
 
@@ -135,7 +136,13 @@ impl FakeBackend {
 
     /// Another client of this store.
     pub(crate) fn over(memory: &Memory) -> Self {
-        Self { memory: memory.another_client(), script: Arc::new(Script { clock: memory.clock(), rules: Vec::new() }) }
+        let script = Arc::new(Script { clock: memory.clock(), rules: Vec::new() });
+        Self { memory: memory.another_client(), lifetime: Lifetime::Lease, script }
+    }
+
+    /// Claims that a session keeps the leases, so that the client renews none. They still end after their TTL.
+    pub(crate) fn with_session(self) -> Self {
+        Self { lifetime: Lifetime::Session, ..self }
     }
 
     /// Gives the client a clock that differs from the store's.
@@ -231,7 +238,7 @@ impl LockBackend for FakeBackend {
 
     fn capabilities(&self) -> Capabilities {
         // This backend stands for a server, which keeps the locks of a process that has ended.
-        Capabilities { death_seen_within: None, ..self.memory.capabilities() }
+        Capabilities { death_seen_within: None, lifetime: self.lifetime, ..self.memory.capabilities() }
     }
 
     fn clock(&self) -> Clock {
