@@ -4,7 +4,7 @@ use crate::support::fake_backend::{FakeBackend, Step};
 use crate::support::{SECOND, builder};
 use dlock_core::backend::{Capabilities, Driver, LockBackend};
 use dlock_core::memory::Memory;
-use dlock_core::{Config, Error, ErrorKind, LockKey, Locks, LostCause, Registry, blocking};
+use dlock_core::{Clock, Config, Error, ErrorKind, LockKey, Locks, LostCause, Registry, blocking};
 use futures_util::FutureExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -344,10 +344,24 @@ async fn driver_sets_the_default_of_own_thread_and_the_url_overrides_it() {
     }
 }
 
-/// With a thread of its own, the client would leave the runtime idle, and tokio would skip to each timeout.
+/// With a thread of its own, the client would leave a runtime with paused time idle, and tokio would skip to each
+/// timeout.
+#[test]
+fn client_of_the_memory_store_runs_in_the_runtime_of_its_test() {
+    for (url, expected) in [("memory:inside", Some(ErrorKind::Closed)), ("memory:inside?own_thread", None)] {
+        let locks = single_thread().block_on(Registry::new().connect(url)).unwrap();
+        let taken = single_thread().block_on(async { locks.lock("a").try_acquire().await });
+        assert_eq!(taken.err().as_ref().map(Error::kind), expected, "{url}");
+    }
+}
+
+/// The clock is manual, because the system clock's timers run on another thread. tokio would skip ahead whenever a
+/// hand-over waits for that thread.
 #[tokio::test(start_paused = true)]
 async fn memory_store_serves_a_test_with_paused_time() {
-    let locks = Registry::new().connect("memory:paused?local_window=0s").await.unwrap();
+    let open = |_| async { Ok(Arc::new(Memory::with_clock(Clock::manual())) as Arc<dyn LockBackend>) };
+    let registry = Registry::new().with(Driver::new("test", &["test"], &[], move |url| Box::pin(open(url))));
+    let locks = registry.connect("test:?local_window=0s").await.unwrap();
     let began = tokio::time::Instant::now();
     let work = || locks.lock("a").run(|_| tokio::time::sleep(3_600 * SECOND));
     let all = futures_util::future::try_join_all((0..20).map(|_| work()));
